@@ -18,7 +18,6 @@ step scripts/licences.py
 step scripts/chaos.sh --self-test
 for script in scripts/*.sh .ci/run; do step bash -n "$script"; done
 [[ ${1-} != --quick ]] || exit 0
-# test.sh leaves these out: it needs no benchmark program, and the documentation has no examples yet.
+# test.sh needs no benchmark program.
 step cargo build --quiet --locked --all-targets
-step cargo test --quiet --locked --doc
 step scripts/test.sh

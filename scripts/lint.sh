@@ -65,5 +65,7 @@ stage rustfmt cargo fmt --all --check
 stage clippy cargo clippy --quiet --locked --all-targets -- -D warnings
 # --all-targets leaves out a test with `test = false`.
 stage 'clippy on bless' cargo clippy --quiet --locked --test bless -- -D warnings
+# Any test enables the feature `simulation`.
+stage 'clippy on the product' cargo clippy --quiet --locked -- -D warnings
 trap - EXIT
 wait "$others"

@@ -43,7 +43,8 @@ def write_copy(copy: Path, mutants: dict[str, Mutant]) -> None:
     command = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
     names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     files = {name: (ROOT / name).read_bytes() for name in names if (ROOT / name).is_file()}
-    files["src/lib.rs"] += SWITCH.encode()
+    for crate in {edit["file"].split("/")[0] for one in mutants.values() for edit in one["edits"]}:
+        files[f"src/{crate}/lib.rs"] += SWITCH.encode()
     for name, mutant in mutants.items():
         for edit in mutant["edits"]:
             path = f"src/{edit['file']}"
@@ -58,7 +59,7 @@ def write_copy(copy: Path, mutants: dict[str, Mutant]) -> None:
 
 def build(copy: Path) -> str:
     """Returns the path of the test binary."""
-    command = ["cargo", "test", "--locked", "--lib", "--no-run"]
+    command = ["cargo", "test", "--locked", "--package", "kvorum-simulation", "--no-run"]
     command += ["--message-format", "json-render-diagnostics"]
     built = subprocess.run(command, cwd=copy, stdout=subprocess.PIPE, text=True, check=False)
     if built.returncode != 0:

@@ -81,7 +81,7 @@ glibc_of() { grep -aoE 'GLIBC_2\.[0-9]+' "$1" | sort -uV | tail -n 1 | cut -d _ 
 build() {
   local target=$machine-unknown-linux-gnu needed
   # Zig would strip the function names too, which a backtrace needs.
-  PATH=$tools/bin:$PATH cargo-zigbuild rustc --release --locked --bin kvorum \
+  PATH=$tools/bin:$PATH cargo-zigbuild rustc --release --locked -p kvorum --bin kvorum \
     --target "$target.$OLDEST_GLIBC" -- -C strip=none
   binary=$target_dir/$target/release/kvorum
   needed=$(glibc_of "$binary")

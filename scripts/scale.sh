@@ -9,4 +9,4 @@ cd "$(dirname "$0")/.."
 
 [[ ${1:-} != --help ]] || { sed -n '2,7s/^# \{0,1\}//p' "$0"; exit; }
 [[ $# -gt 0 ]] || set -- 10 100 250 1000
-exec cargo run --quiet --locked --profile quick --example scale -- "$@"
+exec cargo run --quiet --locked --profile quick -p kvorum --example scale -- "$@"

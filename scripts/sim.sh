@@ -41,9 +41,11 @@ done
 [[ $# == 1 || $# == 2 ]] || { usage >&2; exit 2; }
 
 # Real nodes run with their debug assertions.
-[[ $test == simulation::* ]] && profile=test || profile=quick
-require_tests "$test" --locked --profile "$profile" --lib --
-run=(cargo test --quiet --locked --profile "$profile" --lib -- --nocapture --test-threads 1 "$test")
+package=kvorum-${test%%::*} profile=test
+[[ $test == simulation::* ]] || profile=quick test=${test#*::}
+build=(--locked --profile "$profile" --package "$package")
+require_tests "$test" "${build[@]}" --
+run=(cargo test --quiet "${build[@]}" -- --nocapture --test-threads 1 "$test")
 
 if [[ $# == 1 ]]; then
   SEED=$1 exec "${run[@]}"

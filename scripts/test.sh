@@ -35,7 +35,7 @@ step() { stage "$@" || failed+=("$1"); }
 
 # End-to-end tests mostly wait. Simulations have their own clock, so they take the idle time.
 cargo_tests() {
-  local run=(cargo test --config "target.'cfg(all())'.runner = 'scripts/run_test_binary.sh'")
+  local run=(cargo test --no-fail-fast --config "target.'cfg(all())'.runner = 'scripts/run_test_binary.sh'")
   [[ $# == 0 ]] || { "${run[@]}" --tests "$@"; return; }
   nice -n 19 "${run[@]}" --lib -- simulation:: >"$timings/simulations" 2>&1 &
   local simulations=$! status=0
@@ -51,7 +51,7 @@ installer=$!
 step 'build' cargo test --quiet --no-run --tests --test bless
 wait "$installer" || true
 step 'transcripts against Redis' scripts/bless.sh
-# A plain `cargo build` would resolve other features and compile the crate once more.
+# A plain `cargo build` would resolve other features and compile the crates once more.
 step 'real clients' env KVORUM_BIN="${KVORUM_BIN:-$target/debug/kvorum}" scripts/clients.sh
 echo '== cargo test'
 status=0

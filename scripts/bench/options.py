@@ -155,6 +155,8 @@ def find_programs(options: Options, names: Collection[str]) -> dict[str, str]:
             paths[name] = str(TARGET / "release" / directory / name)
     if missing:
         raise RuntimeError("\n".join(missing))
-    if targets and subprocess.call(["cargo", "build", "--release", "--locked", *targets]):
+    # With an example, the other packages' dev-dependencies would enable the feature `simulation`.
+    build = ["cargo", "build", "--release", "--locked", "--package", "kvorum"]
+    if targets and subprocess.call([*build, *targets]):
         raise RuntimeError("the build failed")
     return paths

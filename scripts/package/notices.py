@@ -15,15 +15,11 @@ APACHE = "Apache License\n"
 
 def built_in(metadata):
     """The ids of all crates that Kvorum needs when it runs."""
-    nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
-    found, left = set(), [metadata["resolve"]["root"]]
-    while left:
-        crate = left.pop()
-        if crate not in found:
-            found.add(crate)
-            needed = nodes[crate]["deps"]
-            left += [it["pkg"] for it in needed if any(kind["kind"] is None for kind in it["dep_kinds"])]
-    return found - {metadata["resolve"]["root"]}
+    # `cargo metadata` also resolves the features that only tests enable.
+    command = ["cargo", "tree", "--locked", "--package=kvorum", "--edges=normal", "--prefix=none", "--target", sys.argv[1]]
+    tree = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, cwd=ROOT).stdout
+    needed = {tuple(line.split()[:2]) for line in tree.splitlines()}
+    return {it["id"] for it in metadata["packages"] if it["source"] and (it["name"], "v" + it["version"]) in needed}
 
 
 def texts(folder):

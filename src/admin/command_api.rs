@@ -21,13 +21,13 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Mutex;
 
-use crate::net::stream::Stream;
-use crate::resp::decode::ReplyDecoder;
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::value::RespValue;
-use crate::server::Server;
-use crate::server::client_registry::CONSOLE_CLIENT_NAME;
-use crate::server::origin::ConnectionOrigin;
+use kvorum_net::stream::Stream;
+use kvorum_resp::decode::ReplyDecoder;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::value::RespValue;
+use kvorum_server::Server;
+use kvorum_server::client_registry::CONSOLE_CLIENT_NAME;
+use kvorum_server::origin::ConnectionOrigin;
 
 use super::response::{HttpResponse, with_body, with_line};
 

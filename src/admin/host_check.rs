@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use hyper::http::uri::Authority;
 
-use crate::config::settings::Settings;
+use kvorum_config::settings::Settings;
 
 /// The names under which the admin port may be addressed.
 #[derive(Debug)]

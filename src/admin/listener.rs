@@ -10,14 +10,14 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt;
-use tracing::debug;
 
-use crate::net::listener::{Accepted, Listener};
-use crate::net::stream::Stream;
-use crate::runtime::task::spawn;
-use crate::runtime::time::{sleep, timeout};
-use crate::server::origin::{ConnectionOrigin, Endpoint, ListenerRole};
-use crate::server::tls_acceptor::TlsAcceptor;
+use kvorum_net::listener::{Accepted, Listener};
+use kvorum_net::stream::Stream;
+use kvorum_runtime::debug;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::{sleep, timeout};
+use kvorum_server::origin::{ConnectionOrigin, Endpoint, ListenerRole};
+use kvorum_server::tls_acceptor::TlsAcceptor;
 
 use super::AdminPort;
 use super::command_api::CommandApi;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::{Instant, sleep};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::{Instant, sleep};
 
 /// Connections per address of `admin-bind`.
 const CONNECTIONS_MAX: usize = 64;

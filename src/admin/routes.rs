@@ -7,12 +7,12 @@ use hyper::body::Incoming;
 use hyper::header::{ALLOW, HOST, HeaderValue};
 use hyper::{Method, Request, StatusCode};
 
-use crate::metrics::exposition::{MEDIA_TYPE, MetricSet};
-use crate::runtime::task::spawn_blocking;
-use crate::runtime::time::timeout;
-use crate::server::Server;
-use crate::server::handlers::info_metrics::{self, Readiness};
-use crate::server::handlers::stall_responder::try_report;
+use kvorum_metrics::exposition::{MEDIA_TYPE, MetricSet};
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::time::timeout;
+use kvorum_server::Server;
+use kvorum_server::handlers::info_metrics::{self, Readiness};
+use kvorum_server::handlers::stall_responder::try_report;
 
 use super::command_api::CommandApi;
 use super::response::{HttpResponse, with_body, with_line};

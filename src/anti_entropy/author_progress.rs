@@ -1,6 +1,6 @@
 //! Tracks up to where this replica has every write of each author (sans-I/O). While the
 //! [common watermark](super::gc_watermark) waits for a member, that gives the
-//! [author watermarks](crate::causality::watermark).
+//! [author watermarks](kvorum_causality::watermark).
 //!
 //! ```text
 //!   author                                       replica
@@ -21,10 +21,10 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use crate::base::id::{Actor, NodeId, VnodeId};
-use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::watermark::Watermark;
+use kvorum_base::id::{Actor, NodeId, VnodeId};
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::watermark::Watermark;
 
 /// The state of one vnode between a report's sender and its receiver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -176,7 +176,7 @@ impl AuthorProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Boot;
+    use kvorum_base::id::Boot;
 
     const PEER: NodeId = NodeId(2);
     const AUTHOR: Actor = Actor::new(PEER, Boot(1));

@@ -54,8 +54,8 @@
 //! Every message carries the initiator's exchange number, so that a response to an aborted exchange
 //! is not mistaken for one to the next.
 
-use crate::base::time::Hlc;
-use crate::causality::watermark::Watermark;
+use kvorum_base::time::Hlc;
+use kvorum_causality::watermark::Watermark;
 
 use super::key_list::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
 use super::merkle::MerkleTree;

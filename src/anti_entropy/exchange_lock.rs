@@ -22,8 +22,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
 
 use super::pending_sync::SyncSeq;
 use super::schedule::is_initiator;

@@ -27,9 +27,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// How long a node waits for an unfinished round before it makes a new promise.
 const ROUND_TIMEOUT_MS: u64 = 30_000;

@@ -14,8 +14,8 @@
 //! of a digest's 128 bits are used: two different ones collide once in 2⁶⁴, and the next exchange
 //! finds that pair again. Two keys with the same hash form one item, whose digest is their sum.
 
-use crate::base::time::Hlc;
-use crate::causality::watermark::Watermark;
+use kvorum_base::time::Hlc;
+use kvorum_causality::watermark::Watermark;
 
 use super::merkle::{BucketSet, bucket_of};
 
@@ -80,7 +80,7 @@ impl KeySpan {
 /// One item of a key list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct KeyDigest {
-    /// Its [`HashSeed::hash_key`](crate::base::hash::HashSeed::hash_key).
+    /// Its [`HashSeed::hash_key`](kvorum_base::hash::HashSeed::hash_key).
     pub hash: u64,
     /// The [folded](super::merkle::fold) digest; 0 if there is nothing to compare.
     pub digest: u64,
@@ -176,7 +176,7 @@ impl KeyList {
     }
 
     /// Those of the sorted `hashes` that are in the list.
-    pub fn filter_listed(&self, hashes: &[u64]) -> Vec<u64> {
+    pub(crate) fn filter_listed(&self, hashes: &[u64]) -> Vec<u64> {
         let is_listed = |hash: &&u64| self.keys.binary_search_by_key(*hash, |k| k.hash).is_ok();
         hashes.iter().filter(is_listed).copied().collect()
     }

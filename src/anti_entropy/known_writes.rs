@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::VnodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::watermark::Watermark;
+use kvorum_base::id::VnodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::watermark::Watermark;
 
 /// For each vnode, up to where a replica has the writes of each author.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -44,8 +44,8 @@ impl KnownWrites {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Actor;
-    use crate::base::time::{Dot, Hlc};
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::{Dot, Hlc};
 
     #[test]
     fn encoding_round_trips_and_a_truncated_one_is_rejected() {

@@ -19,7 +19,7 @@
 //! unnoticed. It is keyed, so clients cannot craft entries that cancel out. Tombstones have no
 //! digest: [`Digest::NONE`] adds nothing.
 
-use crate::base::hash::Digest;
+use kvorum_base::hash::Digest;
 
 /// The number of buckets in a tree.
 pub const BUCKETS: usize = 256;
@@ -45,7 +45,7 @@ impl Default for MerkleTree {
     }
 }
 
-/// The bucket of a key, by its [`HashSeed::hash_key`](crate::base::hash::HashSeed::hash_key).
+/// The bucket of a key, by its [`HashSeed::hash_key`](kvorum_base::hash::HashSeed::hash_key).
 pub const fn bucket_of(key_hash: u64) -> u8 {
     (key_hash >> 56) as u8
 }
@@ -63,7 +63,7 @@ impl MerkleTree {
     }
 
     /// Adds an entry's digest.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub fn add(&mut self, key_hash: u64, digest: Digest) {
         self.replace(key_hash, Digest::NONE, digest);
     }
@@ -82,7 +82,7 @@ impl MerkleTree {
     }
 
     /// The sum of the bucket of a key, by its
-    /// [`HashSeed::hash_key`](crate::base::hash::HashSeed::hash_key).
+    /// [`HashSeed::hash_key`](kvorum_base::hash::HashSeed::hash_key).
     pub fn bucket(&self, key_hash: u64) -> &Digest {
         &self.buckets[usize::from(bucket_of(key_hash))]
     }
@@ -104,7 +104,7 @@ impl MerkleTree {
     }
 
     /// The sums of the buckets.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub const fn buckets(&self) -> &[Digest; BUCKETS] {
         &self.buckets
     }
@@ -144,7 +144,7 @@ impl BucketSet {
     pub const ALL: BucketSet = BucketSet([u64::MAX; 4]);
 
     /// The set with these bits.
-    pub const fn from_words(words: [u64; 4]) -> BucketSet {
+    pub(crate) const fn from_words(words: [u64; 4]) -> BucketSet {
         BucketSet(words)
     }
 
@@ -240,7 +240,7 @@ mod tests {
         /// Digests here are the real ones: keyed hashes over key and content.
         #[test]
         fn roots_are_equal_exactly_when_live_contents_are(ours in writes(), theirs in writes()) {
-            let seed = crate::base::hash::HashSeed(7);
+            let seed = kvorum_base::hash::HashSeed(7);
             let of = |writes: Vec<(u64, u128)>| {
                 let (mut vnode, mut tree) = (Vnode::new(), MerkleTree::new());
                 for (key, content) in writes {

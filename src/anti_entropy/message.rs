@@ -25,11 +25,11 @@
 //! Invariant: a decoded message has at most [`KEYS_MAX`] keys (or twice as many hashes), and they
 //! are sorted.
 
-use crate::base::hash::Digest;
-use crate::base::id::NodeId;
-use crate::base::time::Hlc;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::watermark::Watermark;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::Hlc;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::watermark::Watermark;
 
 use super::key_list::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
 use super::merkle::{BUCKETS, BucketSet, BucketSums};
@@ -410,9 +410,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::anti_entropy::range_sync::RangeDigest;
-    use crate::base::id::Actor;
-    use crate::base::time::Dot;
+    use crate::range_sync::RangeDigest;
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::Dot;
 
     fn every_body() -> Vec<ExchangeBody> {
         let piece = |range| RangeDigest { range, sum: 5, count: 0 };

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, VnodeId};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::recovery::RecoveryQuorums;
 
@@ -61,7 +61,7 @@ impl RemoteReplicas {
 
     /// Whether this node's region may coordinate `vnode` in place of `lost`, and so needs its last
     /// writes at once.
-    pub fn may_succeed(&self, vnode: VnodeId, lost: NodeId) -> bool {
+    pub(crate) fn may_succeed(&self, vnode: VnodeId, lost: NodeId) -> bool {
         !self.is_home_any(vnode) || !self.peers.contains_key(&lost)
     }
 }
@@ -74,7 +74,7 @@ impl From<RecoveryQuorums> for VnodeQuorums {
 
 impl VnodeQuorums {
     /// The quorums of one vnode.
-    pub fn for_vnode(&self, vnode: VnodeId) -> RecoveryQuorums {
+    pub(crate) fn for_vnode(&self, vnode: VnodeId) -> RecoveryQuorums {
         self.keyspace_rings.get(&vnode).copied().unwrap_or(self.main)
     }
 }

@@ -25,9 +25,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::causality::watermark::Watermark;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_causality::watermark::Watermark;
 
 use super::message::ExchangeScope;
 use super::ownership::VnodeQuorums;

@@ -33,8 +33,8 @@
 
 use std::ops::RangeInclusive;
 
-use crate::base::limits::DELTA_RANGES_MAX;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::limits::DELTA_RANGES_MAX;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// The number of ranges that a collection is first split into, unless it is too large for so few.
 const INITIAL_RANGES: usize = 256;

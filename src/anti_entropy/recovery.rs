@@ -40,8 +40,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smallvec::SmallVec;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
 
 use super::ownership::RemoteReplicas;
 
@@ -70,7 +70,7 @@ pub struct RecoveryQuorums {
 impl RecoveryQuorums {
     /// How many of a vnode's replicas must be consulted to find every write that was acknowledged
     /// or read.
-    pub fn covering_count(self, replicas: usize) -> usize {
+    pub(crate) fn covering_count(self, replicas: usize) -> usize {
         let [w, r] = [self.w, self.r].map(|most| usize::from(most).min(replicas));
         r.max(replicas + 1 - w.max(1))
     }
@@ -229,7 +229,7 @@ impl Recovery {
     }
 
     /// The replicas of `vnode` have changed, and it may still lack data.
-    pub fn on_replicas_changed(
+    pub(crate) fn on_replicas_changed(
         &mut self,
         vnode: VnodeId,
         others: &[NodeId],
@@ -248,13 +248,13 @@ impl Recovery {
     }
 
     /// The vnodes that may still lack any of their data, not only the last writes.
-    pub fn refilling(&self) -> impl Iterator<Item = VnodeId> + '_ {
+    pub(crate) fn refilling(&self) -> impl Iterator<Item = VnodeId> + '_ {
         let all = self.vnodes.iter().filter(|(_, state)| state.lost == LossExtent::Anything);
         all.map(|(vnode, _)| *vnode)
     }
 
     /// Whether an operator has given up the absent `peer`.
-    pub fn is_abandoned(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_abandoned(&self, peer: NodeId) -> bool {
         self.absent.get(&peer).is_some_and(|absent| absent.is_abandoned)
     }
 
@@ -266,7 +266,7 @@ impl Recovery {
     }
 
     /// This node serves `vnode` from now on, so the missing data must be restored first.
-    pub fn set_serving(&mut self, vnode: VnodeId) {
+    pub(crate) fn set_serving(&mut self, vnode: VnodeId) {
         if let Some(vnode_state) = self.vnodes.get_mut(&vnode) {
             (vnode_state.is_eligible, vnode_state.is_non_serving) = (false, false);
         }
@@ -290,13 +290,13 @@ impl Recovery {
     }
 
     /// Changes the absence timeout after a change of the keyspace's level. See [`Recovery::new`].
-    pub fn set_absence_timeout(&mut self, absence_timeout_ms: Option<u64>) {
+    pub(crate) fn set_absence_timeout(&mut self, absence_timeout_ms: Option<u64>) {
         self.absence_timeout_ms = absence_timeout_ms;
     }
 
     /// A full exchange of `vnode` with `peer` has finished. `eligible`: the peer was eligible
     /// throughout. Returns whether this made the vnode eligible again.
-    pub fn on_exchanged(&mut self, vnode: VnodeId, peer: NodeId, eligible: bool) -> bool {
+    pub(crate) fn on_exchanged(&mut self, vnode: VnodeId, peer: NodeId, eligible: bool) -> bool {
         let Some(vnode_state) = self.vnodes.get_mut(&vnode) else { return false };
         let was_recovering = !vnode_state.is_eligible;
         let now =
@@ -313,7 +313,7 @@ impl Recovery {
     /// `peer` is connected, so it is awaited even if it was given up or had timed out. An eligible
     /// node stays eligible. One that is not yet has served no client without that peer, and need
     /// not start to.
-    pub fn on_linked(&mut self, peer: NodeId) {
+    pub(crate) fn on_linked(&mut self, peer: NodeId) {
         if self.absent.remove(&peer).is_some() && !self.is_eligible() {
             let lacks = |vnode_state: &&mut VnodeRecovery| {
                 vnode_state.unsynced_peers().any(|node| node == peer)
@@ -326,7 +326,7 @@ impl Recovery {
     }
 
     /// `peer` has been disconnected since `now` or earlier.
-    pub fn on_unlinked(&mut self, peer: NodeId, now: MonotonicMs) {
+    pub(crate) fn on_unlinked(&mut self, peer: NodeId, now: MonotonicMs) {
         let fresh = AbsentPeer { since: now, is_abandoned: false, timed_out: false };
         self.absent.entry(peer).or_insert(fresh);
     }

@@ -19,8 +19,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
 
 /// Passes of a manual repair.
 const PASSES: u8 = 2;

@@ -4,7 +4,7 @@
 /// that is inlined here, so the closure needs `#[inline(always)]`.
 #[allow(unsafe_code)]
 #[inline]
-pub(crate) fn with_wide_vectors<T>(work: impl FnOnce() -> T) -> T {
+pub fn with_wide_vectors<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("popcnt") {
         #[target_feature(enable = "avx2,popcnt")]

@@ -16,7 +16,7 @@
 use std::fmt;
 
 /// A member's index in this node's routing table. It means nothing to other nodes.
-pub(crate) type MemberIndex = u16;
+pub type MemberIndex = u16;
 
 /// The permanent id of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -24,11 +24,11 @@ pub struct NodeId(pub u16);
 
 /// A node's incarnation number. It increases on every start without a clean-shutdown marker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub(crate) struct Boot(pub u16);
+pub struct Boot(pub u16);
 
 /// The writer id in dots and version vectors.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct Actor(pub u32);
+pub struct Actor(pub u32);
 
 impl Actor {
     const DRAWN: u32 = 1 << 15;
@@ -38,17 +38,17 @@ impl Actor {
     /// A prime, so that ids such as 1001, 2001 and 3001 stay distinct.
     const ID_MODULUS: u32 = 251;
 
-    /// The author of all writes of [`KV.RESTORE`](crate::command::kv::restore), whichever node
+    /// The author of all writes of `KV.RESTORE`, whichever node
     /// coordinates them. No node has the id 0.
-    pub(crate) const RESTORE: Actor = Actor::new(NodeId(0), Boot(2));
+    pub const RESTORE: Actor = Actor::new(NodeId(0), Boot(2));
 
     /// The numbered actor of `node` in incarnation `boot`.
-    pub(crate) const fn new(node: NodeId, boot: Boot) -> Self {
+    pub const fn new(node: NodeId, boot: Boot) -> Self {
         Actor((node.0 as u32) << 16 | boot.0 as u32)
     }
 
     /// The actor that `node` draws with these random bits.
-    pub(crate) fn drawn(node: NodeId, random: u32) -> Self {
+    pub fn drawn(node: NodeId, random: u32) -> Self {
         let (id, shift, form) = match node.0 as u32 {
             id @ ..16 => (id, Self::SHORT_ID_SHIFT, 0),
             id => (id % Self::ID_MODULUS, Self::LONG_ID_SHIFT, Self::LONG_ID),
@@ -57,12 +57,12 @@ impl Actor {
     }
 
     /// Whether `node` can have this actor.
-    pub(crate) fn belongs_to(self, node: NodeId) -> bool {
+    pub fn belongs_to(self, node: NodeId) -> bool {
         self == self.boot().map_or(Actor::drawn(node, self.0), |boot| Actor::new(node, boot))
     }
 
     /// The actor's node. `find_member` is asked if the actor may have only a part of its id.
-    pub(crate) fn node(self, find_member: impl FnOnce() -> Option<NodeId>) -> NodeId {
+    pub fn node(self, find_member: impl FnOnce() -> Option<NodeId>) -> NodeId {
         let id_at = |shift: u32| NodeId(((self.0 & !Self::LONG_ID) >> shift) as u16);
         match self.boot() {
             Some(_) => NodeId((self.0 >> 16) as u16),
@@ -72,12 +72,12 @@ impl Actor {
     }
 
     /// How logs and KV.EXPLAIN name this actor of `node`, such as `n2.7`.
-    pub(crate) fn label(self, node: NodeId) -> String {
+    pub fn label(self, node: NodeId) -> String {
         format!("{node}.{}", self.0 as u16)
     }
 
     /// The boot number of a numbered actor.
-    pub(crate) fn boot(self) -> Option<Boot> {
+    pub fn boot(self) -> Option<Boot> {
         (self.0 & Self::DRAWN == 0).then_some(Boot(self.0 as u16))
     }
 }
@@ -105,7 +105,7 @@ pub struct VnodeId(pub u16);
 
 impl VnodeId {
     /// This vnode's index in per-vnode arrays.
-    pub(crate) const fn index(self) -> usize {
+    pub const fn index(self) -> usize {
         self.0 as usize
     }
 }

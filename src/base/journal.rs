@@ -10,7 +10,7 @@
 use super::wire::{Cursor, WireError, WireWrite};
 
 /// The frame of `body`.
-pub(crate) fn encode_frame(body: &[u8]) -> Vec<u8> {
+pub fn encode_frame(body: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     frame.put_u32(body.len() as u32);
     frame.put_u32(crc32fast::hash(body));
@@ -30,7 +30,7 @@ fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 ///
 /// # Errors
 /// An intact frame follows a damaged one.
-pub(crate) fn decode_frames(mut bytes: &[u8]) -> Result<Vec<&[u8]>, WireError> {
+pub fn decode_frames(mut bytes: &[u8]) -> Result<Vec<&[u8]>, WireError> {
     let mut bodies = Vec::new();
     while let Some((body, rest)) = split_frame(bytes) {
         bodies.push(body);

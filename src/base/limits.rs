@@ -1,5 +1,7 @@
 //! All hard limits in one place, each with its reason.
 
+use crate::threshold::Threshold;
+
 /// Maximum key size. Redis allows 512 MB, but here a key is copied into every hint, delta and
 /// Merkle tree exchange.
 pub const KEY_SIZE_MAX: usize = 64 << 10;
@@ -27,7 +29,7 @@ pub const MEMORY_MAX: u64 = 1 << 50;
 
 /// Maximum encoded size to which a collection may grow: its elements are counted in 32 bits. Tests
 /// use a smaller limit so that they can reach it.
-pub const COLLECTION_SIZE_MAX: usize = if cfg!(test) { 700 << 20 } else { 16 << 30 };
+pub const COLLECTION_SIZE_MAX: Threshold = Threshold { product: 16 << 30, tests: 700 << 20 };
 
 /// Maximum size of a collection that is handled as one record, as in COPY. It must fit in one
 /// frame, together with what other replicas add concurrently.

@@ -81,10 +81,10 @@ impl<'a> RelocationStep<'a> {
 }
 
 /// Advises to move everything.
-#[cfg(test)]
-pub(crate) struct MoveEverything;
+#[cfg(any(test, feature = "simulation"))]
+pub struct MoveEverything;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 impl RelocationAdvisor for MoveEverything {
     unsafe fn should_move(&mut self, _: NonNull<u8>) -> bool {
         true

@@ -11,17 +11,18 @@
 //! evicted.
 
 /// The name of the hash.
-pub(crate) const RESTORE_MARKER: &str = "kvorum:restore:unfinished";
+pub const RESTORE_MARKER: &str = "kvorum:restore:unfinished";
 
 /// The hash that `import --follow` keeps in each database until its cut-over. It is never evicted.
-pub(crate) const FOLLOW_MARKER: &str = "kvorum:import";
+pub const FOLLOW_MARKER: &str = "kvorum:import";
 
 /// How the command of an import begins. Its source is left out, since a URL may have a password.
-pub(crate) const IMPORT_COMMAND: &str = "kvorum import SOURCE";
-pub(crate) const FOLLOW_COMMAND: &str = "kvorum import SOURCE --follow";
+pub const IMPORT_COMMAND: &str = "kvorum import SOURCE";
+/// The same for an import that follows its source.
+pub const FOLLOW_COMMAND: &str = "kvorum import SOURCE --follow";
 
 /// The command in a value of the hash, safe to print.
-pub(crate) fn finishing_command(value: &[u8]) -> String {
+pub fn finishing_command(value: &[u8]) -> String {
     const SIZE_MAX: usize = 4_096;
     let line = value.iter().take(SIZE_MAX).take_while(|&&byte| byte != b'\n');
     let line: String = line
@@ -31,7 +32,7 @@ pub(crate) fn finishing_command(value: &[u8]) -> String {
 }
 
 /// The database and the name of the incomplete key in a value of the hash.
-pub(crate) fn incomplete_key(value: &[u8]) -> Option<(u64, &[u8])> {
+pub fn incomplete_key(value: &[u8]) -> Option<(u64, &[u8])> {
     let second_line = value.splitn(2, |&byte| byte == b'\n').nth(1)?;
     let mut words = second_line.splitn(2, |&byte| byte == b' ');
     str::from_utf8(words.next()?).ok()?.parse().ok().zip(words.next())

@@ -59,25 +59,25 @@ impl SplitMix64 {
 
 /// Draws for simulations. They reduce by remainder, unlike [`SplitMix64::next_index`], and the
 /// pinned seeds of regression tests depend on that.
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 impl SplitMix64 {
     /// A number below `bound`, which must not be 0.
-    pub(crate) const fn below(&mut self, bound: u64) -> u64 {
+    pub const fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }
 
     /// A number from `low` to `high`, inclusive.
-    pub(crate) const fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub const fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
     /// An index into a collection of `len` elements.
-    pub(crate) const fn index(&mut self, len: usize) -> usize {
+    pub const fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
     /// Returns `true` in `probability` of 100 calls.
-    pub(crate) const fn percent(&mut self, probability: u64) -> bool {
+    pub const fn percent(&mut self, probability: u64) -> bool {
         self.below(100) < probability
     }
 }

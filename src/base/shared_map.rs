@@ -13,7 +13,7 @@ type MapShard<V> = BTreeMap<Arc<[u8]>, Arc<V>>;
 
 /// A map whose clones share their entries.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedMap<V>(Vec<Arc<MapShard<V>>>);
+pub struct SharedMap<V>(Vec<Arc<MapShard<V>>>);
 
 fn shard_of(key: &[u8]) -> usize {
     xxh3_64(key) as usize % SHARDS
@@ -26,16 +26,19 @@ impl<V> Default for SharedMap<V> {
 }
 
 impl<V> SharedMap<V> {
-    pub(crate) fn len(&self) -> usize {
+    /// Number of entries.
+    #[allow(clippy::len_without_is_empty, reason = "no caller needs it")]
+    pub fn len(&self) -> usize {
         self.0.iter().map(|shard| shard.len()).sum()
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&Arc<V>> {
+    /// The value of `key`, if it has one.
+    pub fn get(&self, key: &[u8]) -> Option<&Arc<V>> {
         self.0[shard_of(key)].get(key)
     }
 
     /// Sets or removes a key, and returns its old value.
-    pub(crate) fn set(&mut self, key: &[u8], value: Option<Arc<V>>) -> Option<Arc<V>> {
+    pub fn set(&mut self, key: &[u8], value: Option<Arc<V>>) -> Option<Arc<V>> {
         let shard = Arc::make_mut(&mut self.0[shard_of(key)]);
         match value {
             Some(value) => shard.insert(key.into(), value),
@@ -44,7 +47,7 @@ impl<V> SharedMap<V> {
     }
 
     /// All entries, by key.
-    pub(crate) fn sorted(&self) -> impl ExactSizeIterator<Item = (&[u8], &Arc<V>)> {
+    pub fn sorted(&self) -> impl ExactSizeIterator<Item = (&[u8], &Arc<V>)> {
         let all = self.0.iter().flat_map(|shard| shard.iter());
         let mut all: Vec<_> = all.map(|(key, value)| (&key[..], value)).collect();
         all.sort_unstable_by_key(|(key, _)| *key);
@@ -54,7 +57,7 @@ impl<V> SharedMap<V> {
 
 impl<V: Eq> SharedMap<V> {
     /// The keys that differ from `base`, with their values here.
-    pub(crate) fn changes_since(&self, base: &Self) -> BTreeMap<Vec<u8>, Option<Arc<V>>> {
+    pub fn changes_since(&self, base: &Self) -> BTreeMap<Vec<u8>, Option<Arc<V>>> {
         let mut changes = BTreeMap::new();
         for (new, old) in self.0.iter().zip(&base.0).filter(|(new, old)| !Arc::ptr_eq(new, old)) {
             let mut old = old.iter().peekable();

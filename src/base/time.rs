@@ -18,39 +18,39 @@ pub struct MonotonicMs(pub u64);
 
 impl MonotonicMs {
     /// Milliseconds since `earlier`; 0 if that is later.
-    pub(crate) const fn since(self, earlier: MonotonicMs) -> u64 {
+    pub const fn since(self, earlier: MonotonicMs) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
     /// The next multiple of `period_ms`. Periodic work that is due at such times shares its wake-ups
     /// and writes.
-    pub(crate) const fn next_tick(self, period_ms: u64) -> MonotonicMs {
+    pub const fn next_tick(self, period_ms: u64) -> MonotonicMs {
         MonotonicMs((self.0 / period_ms + 1) * period_ms)
     }
 }
 
 /// A hybrid logical timestamp: `milliseconds << 16 | count`. Zero is before every write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub(crate) struct Hlc(pub u64);
+pub struct Hlc(pub u64);
 
 impl Hlc {
     /// Before every write.
-    pub(crate) const ZERO: Hlc = Hlc(0);
+    pub const ZERO: Hlc = Hlc(0);
 
     /// The first timestamp of wall-clock millisecond `ms`.
-    pub(crate) const fn at(ms: UnixMs) -> Hlc {
+    pub const fn at(ms: UnixMs) -> Hlc {
         Hlc(ms.0 << 16)
     }
 
     /// The wall-clock part.
-    pub(crate) const fn ms(self) -> UnixMs {
+    pub const fn ms(self) -> UnixMs {
         UnixMs(self.0 >> 16)
     }
 
     /// The next timestamp of a clock that last read `self`, at wall-clock time `now`: greater than
     /// `self`, and at `now` if that is later. Counter overflow carries into the milliseconds.
     #[must_use]
-    pub(crate) const fn next(self, now: UnixMs) -> Hlc {
+    pub const fn next(self, now: UnixMs) -> Hlc {
         let wall = Hlc::at(now).0;
         if wall > self.0 { Hlc(wall) } else { Hlc(self.0 + 1) }
     }
@@ -58,7 +58,7 @@ impl Hlc {
 
 /// The unique id of a write: its timestamp and author. Dots sort in last-writer-wins order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub(crate) struct Dot {
+pub struct Dot {
     /// Time first, so that the derived order is last-writer-wins.
     pub hlc: Hlc,
     /// The writer; breaks ties.
@@ -67,7 +67,7 @@ pub(crate) struct Dot {
 
 impl Dot {
     /// The write of `actor` at `hlc`.
-    pub(crate) const fn new(hlc: Hlc, actor: Actor) -> Dot {
+    pub const fn new(hlc: Hlc, actor: Actor) -> Dot {
         Dot { hlc, actor }
     }
 }

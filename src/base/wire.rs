@@ -102,7 +102,7 @@ impl WireWrite for Vec<u8> {
 
 /// Appends several slices. One loop for all callers takes less of the instruction cache.
 #[inline(never)]
-pub(crate) fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]]) {
+pub fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]]) {
     pieces.iter().for_each(|piece| out.extend_from_slice(piece));
 }
 
@@ -122,7 +122,7 @@ where
 /// A small fixed-size buffer for assembling bytes before copying them to their destination. That is
 /// cheaper than many appends to a growable buffer.
 #[derive(Debug)]
-pub(crate) struct StackBuffer {
+pub struct StackBuffer {
     bytes: [u8; STACK_BUFFER_SIZE],
     len: usize,
 }
@@ -137,13 +137,13 @@ impl StackBuffer {
     }
 
     /// The bytes written so far.
-    pub(crate) fn bytes(&self) -> &[u8] {
+    pub fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
 
     /// Moves its bytes to `out`, and appends `following`.
     #[inline(never)]
-    pub(crate) fn flush_before(&mut self, following: &[u8], out: &mut impl WireWrite) {
+    pub fn flush_before(&mut self, following: &[u8], out: &mut impl WireWrite) {
         out.put(self.bytes());
         if !following.is_empty() {
             out.put(following);
@@ -234,7 +234,7 @@ fn put_growing(out: &mut BytesMut, bytes: &[u8]) {
 
 /// A writer that only counts the bytes.
 #[derive(Debug, Default)]
-pub(crate) struct ByteCounter(pub usize);
+pub struct ByteCounter(pub usize);
 
 impl WireWrite for ByteCounter {
     #[inline]
@@ -261,18 +261,18 @@ impl<'a> Cursor<'a> {
     }
 
     /// What is still unread.
-    pub(crate) const fn rest(&self) -> &'a [u8] {
+    pub const fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
     /// Whether everything was read.
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub const fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// The next `count` bytes.
     #[inline]
-    pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], WireError> {
+    pub fn take(&mut self, count: usize) -> Result<&'a [u8], WireError> {
         let (taken, rest) = self.rest.split_at_checked(count).ok_or(WireError::Truncated)?;
         self.rest = rest;
         Ok(taken)
@@ -286,31 +286,31 @@ impl<'a> Cursor<'a> {
 
     /// The next byte.
     #[inline]
-    pub(crate) fn u8(&mut self) -> Result<u8, WireError> {
+    pub fn u8(&mut self) -> Result<u8, WireError> {
         Ok(self.array::<1>()?[0])
     }
     /// The next two bytes.
-    pub(crate) fn u16(&mut self) -> Result<u16, WireError> {
+    pub fn u16(&mut self) -> Result<u16, WireError> {
         Ok(u16::from_le_bytes(self.array()?))
     }
     /// The next four bytes.
     #[inline]
-    pub(crate) fn u32(&mut self) -> Result<u32, WireError> {
+    pub fn u32(&mut self) -> Result<u32, WireError> {
         Ok(u32::from_le_bytes(self.array()?))
     }
     /// The next eight bytes.
     #[inline]
-    pub(crate) fn u64(&mut self) -> Result<u64, WireError> {
+    pub fn u64(&mut self) -> Result<u64, WireError> {
         Ok(u64::from_le_bytes(self.array()?))
     }
     /// The next sixteen bytes.
-    pub(crate) fn u128(&mut self) -> Result<u128, WireError> {
+    pub fn u128(&mut self) -> Result<u128, WireError> {
         Ok(u128::from_le_bytes(self.array()?))
     }
 
     /// The next varint. Overlong encodings are rejected, so that equal values have equal bytes.
     #[inline]
-    pub(crate) fn varint(&mut self) -> Result<u64, WireError> {
+    pub fn varint(&mut self) -> Result<u64, WireError> {
         match *self.rest {
             [first @ ..0x80, ref rest @ ..] => {
                 self.rest = rest;
@@ -342,19 +342,19 @@ impl<'a> Cursor<'a> {
 
     /// The next length-prefixed bytes.
     #[inline]
-    pub(crate) fn bytes(&mut self) -> Result<&'a [u8], WireError> {
+    pub fn bytes(&mut self) -> Result<&'a [u8], WireError> {
         let len = self.varint()?;
         self.take(usize::try_from(len).map_err(|_| WireError::Truncated)?)
     }
 
     /// Finishes reading: trailing bytes are malformed.
-    pub(crate) fn end(self) -> Result<(), WireError> {
+    pub fn end(self) -> Result<(), WireError> {
         if self.is_empty() { Ok(()) } else { Err(WireError::Malformed("trailing bytes")) }
     }
 }
 
 /// Replaces the first `len` bytes of a large buffer, without making a second copy of the rest.
-pub(crate) fn replace_prefix(buffer: BytesMut, len: usize, prefix: &[u8]) -> BytesMut {
+pub fn replace_prefix(buffer: BytesMut, len: usize, prefix: &[u8]) -> BytesMut {
     let mut bytes = Vec::from(buffer);
     bytes.reserve_exact(prefix.len().saturating_sub(len));
     bytes.splice(..len, prefix.iter().copied());

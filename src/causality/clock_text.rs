@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::base::id::{Actor, NodeId};
+use kvorum_base::id::{Actor, NodeId};
 
 use super::context::{CausalContext, CountedDot};
 
@@ -50,8 +50,8 @@ impl fmt::Display for CausalContext {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Boot;
-    use crate::base::time::{Dot, Hlc};
+    use kvorum_base::id::Boot;
+    use kvorum_base::time::{Dot, Hlc};
 
     #[test]
     fn drawn_actors_are_numbered_in_the_order_of_their_writes() {

@@ -33,10 +33,10 @@
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::watermark::Watermark;
 
@@ -510,8 +510,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::{Boot, NodeId};
-    use crate::causality::tests::laws::violated_law;
+    use crate::tests::laws::violated_law;
+    use kvorum_base::id::{Boot, NodeId};
 
     fn dot(hlc: u64, actor: u32) -> Dot {
         Dot::new(Hlc(hlc), Actor(actor))

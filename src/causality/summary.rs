@@ -17,9 +17,9 @@
 //! nothing new for us (except values that had lost: see the simulation in `value`), and one that is
 //! `Same` or `Ahead` has everything we have.
 
-use crate::base::hash::Digest;
-use crate::base::time::Hlc;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::hash::Digest;
+use kvorum_base::time::Hlc;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::context::CausalContext;
 
@@ -110,8 +110,8 @@ impl EntrySummary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Actor;
-    use crate::base::time::Dot;
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::Dot;
 
     /// A summary with actor 1's writes up to `one`, actor 2's up to `two`, and single dots of actor
     /// 2.

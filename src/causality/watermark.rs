@@ -17,9 +17,9 @@
 
 use std::sync::Arc;
 
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// The writes to a vnode that a replica knows without a record of each key. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -8,9 +8,9 @@ use std::time::SystemTime;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::transfer::about;
-use crate::transfer::backup::create::{back_up_with_retries, confirm};
-use crate::transfer::report::TransferReport;
+use kvorum_transfer::about;
+use kvorum_transfer::backup::create::{back_up_with_retries, confirm};
+use kvorum_transfer::report::TransferReport;
 
 use super::client::node_args;
 use super::output_file::{remove_leftovers, write_to};

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::base::invisible_chars;
-use crate::config::environment::{CLI_PASSWORD, CLI_USER, cli_variable, port_of};
-use crate::net::blocking::{BlockingStream, Timeout};
-use crate::net::resp_connection::RespConnection;
-use crate::resp::value::RespValue;
-use crate::runtime::host::{print_error, print_line};
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
+use kvorum_base::invisible_chars;
+use kvorum_config::environment::{CLI_PASSWORD, CLI_USER, cli_variable, port_of};
+use kvorum_net::blocking::{BlockingStream, Timeout};
+use kvorum_net::resp_connection::RespConnection;
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::host::{print_error, print_line};
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
 
 use super::client_tls;
 use super::connection_choice::{

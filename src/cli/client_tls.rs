@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 
 use clap::ArgMatches;
 
-use crate::config::settings::Settings;
-use crate::config::tls::TlsSettings;
-use crate::config::tls::connector::TlsConnector;
+use kvorum_config::settings::Settings;
+use kvorum_config::tls::TlsSettings;
+use kvorum_config::tls::connector::TlsConnector;
 
 /// How this process uses TLS.
 pub(super) struct ClientTls {

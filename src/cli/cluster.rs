@@ -4,12 +4,12 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::diagnosis::problem::ProblemKind;
-use crate::node::topology::progress::WARNING;
-use crate::resp::value::RespValue;
-use crate::runtime::host::{print_error, print_line};
-use crate::runtime::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use kvorum_diagnosis::problem::ProblemKind;
+use kvorum_node::topology::progress::WARNING;
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::host::{print_error, print_line};
+use kvorum_runtime::thread;
 
 use super::EXIT_USAGE;
 use super::client::{Client, call_with_retry, fail, node_address, node_args};

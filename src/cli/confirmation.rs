@@ -5,7 +5,7 @@ use std::io;
 
 use clap::{Arg, ArgAction, ArgMatches};
 
-use crate::runtime::host::{confirm, print_error};
+use kvorum_runtime::host::{confirm, print_error};
 
 /// The flag `--yes`.
 pub(super) fn yes_arg() -> Arg {

@@ -7,11 +7,11 @@ use std::sync::OnceLock;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
-use crate::config::environment::{CLI_PASSWORD, cli_variable, read_cli_variable};
-use crate::config::node_contact::NodeContact;
-use crate::config::parse::{self, yes_no};
-use crate::config::secret::Secret;
-use crate::config::tls::connector::TlsConnector;
+use kvorum_config::environment::{CLI_PASSWORD, cli_variable, read_cli_variable};
+use kvorum_config::node_contact::NodeContact;
+use kvorum_config::parse::{self, yes_no};
+use kvorum_config::secret::Secret;
+use kvorum_config::tls::connector::TlsConnector;
 
 use super::client_tls;
 

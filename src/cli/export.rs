@@ -6,9 +6,9 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 
-use crate::rdb::Dialect;
-use crate::transfer::export::export_cluster;
-use crate::transfer::report::TransferReport;
+use kvorum_rdb::Dialect;
+use kvorum_transfer::export::export_cluster;
+use kvorum_transfer::report::TransferReport;
 
 use super::client::node_args;
 use super::output_file::write_to;

@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn completions_and_pages_name_the_flags() {
-        let text = |what, page| render(crate::cli::command(), what, page).map(String::from_utf8);
+        let text = |what, page| render(crate::command(), what, page).map(String::from_utf8);
         for shell in ["bash", "zsh", "fish"] {
             assert!(text(shell, None).unwrap().unwrap().contains("peer-encryption"), "{shell}");
         }

@@ -8,8 +8,8 @@
 use std::io;
 use std::process::ExitCode;
 
-use crate::resp::value::RespValue;
 use clap::{Arg, ArgMatches, Command};
+use kvorum_resp::value::RespValue;
 
 use super::client::{Client, conclude, node_address, node_args};
 

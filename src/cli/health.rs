@@ -19,12 +19,12 @@ use std::io::{self, ErrorKind};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::resp::value::RespValue;
-use crate::runtime::host::{print_error, print_line};
-use crate::runtime::time::Instant;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::host::{print_error, print_line};
+use kvorum_runtime::time::Instant;
 
-use crate::net::blocking::Timeout;
+use kvorum_net::blocking::Timeout;
 
 use super::client::{Client, explain_error, explain_timeout, node_address, node_args};
 

@@ -10,13 +10,13 @@ use std::thread;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::transfer::file::{Destination, import_path};
-use crate::transfer::follow::{CutOver, follow};
-use crate::transfer::live::copy_once;
-use crate::transfer::report::TransferReport;
-use crate::transfer::source::LiveSource;
-use crate::transfer::target::{DIVERGED, TargetCluster};
-use crate::transfer::verify::verify;
+use kvorum_transfer::file::{Destination, import_path};
+use kvorum_transfer::follow::{CutOver, follow};
+use kvorum_transfer::live::copy_once;
+use kvorum_transfer::report::TransferReport;
+use kvorum_transfer::source::LiveSource;
+use kvorum_transfer::target::{DIVERGED, TargetCluster};
+use kvorum_transfer::verify::verify;
 
 use super::EXIT_USAGE;
 use super::client::node_args;

@@ -25,22 +25,23 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::wire::{Cursor, WireError};
-use crate::config::error::SetupError;
-use crate::config::members::{address_text, member_text};
-use crate::config::settings::Settings;
-use crate::meta::persistent_state::PersistentState;
-use crate::node::Node;
-use crate::node::topology::commands::{JOIN_USAGE, join_proof};
-use crate::node::topology::join_settings::JoinSettings;
-use crate::peer::options::ClusterSecret;
-use crate::resp::value::RespValue;
-use crate::ring::member::Member;
-use crate::ring::topology::Topology;
-use crate::runtime::task::spawn_blocking;
-use crate::runtime::thread;
-use crate::runtime::time::{Instant, sleep};
-use crate::storage::node_state::{self, decommission};
+use kvorum_base::wire::{Cursor, WireError};
+use kvorum_config::error::SetupError;
+use kvorum_config::members::{address_text, member_text};
+use kvorum_config::settings::Settings;
+use kvorum_meta::persistent_state::PersistentState;
+use kvorum_node::Node;
+use kvorum_node::topology::commands::{JOIN_USAGE, join_proof};
+use kvorum_node::topology::join_settings::JoinSettings;
+use kvorum_peer::options::ClusterSecret;
+use kvorum_resp::value::RespValue;
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::Topology;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_runtime::{info, warn};
+use kvorum_storage::node_state::{self, decommission};
 
 use super::client::{Client, REQUIRES_TLS};
 use super::pre_join::{PreJoinState, connect_to, own_member};
@@ -70,14 +71,14 @@ pub(crate) fn join(
     if settings.rejoin && has_left(settings)? {
         let aside = decommission::path_aside(dir, settings.node)?;
         match &aside {
-            Some(path) => tracing::warn!(
+            Some(path) => warn!(
                 ?path,
                 "this node was removed before it had handed over its data; setting that aside and \
                  joining again"
             ),
-            None => tracing::warn!(
-                "this node was removed from its cluster; deleting its data and joining again"
-            ),
+            None => {
+                warn!("this node was removed from its cluster; deleting its data and joining again")
+            }
         }
         decommission::wipe(dir, aside.as_deref())?;
     }
@@ -105,7 +106,7 @@ pub(crate) fn join(
             Err(why) => {
                 let why = format!("cannot join through {host} yet, retrying: {why}");
                 if why != last_warning {
-                    tracing::warn!("{why}");
+                    warn!("{why}");
                     last_warning = why;
                 }
             }
@@ -115,7 +116,7 @@ pub(crate) fn join(
         }
     };
     node_state::join(dir, &topology)?;
-    tracing::info!("joined the cluster through {host}; receiving this node's share of the data");
+    info!("joined the cluster through {host}; receiving this node's share of the data");
     Ok(())
 }
 
@@ -257,7 +258,7 @@ pub(crate) async fn follow_unknown_members(settings: Settings, node: Arc<Node>) 
         if epoch <= node.cluster.topology().epoch() {
             continue;
         }
-        tracing::warn!(%at, "an unknown member has a later topology; fetching it");
+        warn!(%at, "an unknown member has a later topology; fetching it");
         let (settings, secrets) = (settings.clone(), node.cluster.keyring.to_prove(None));
         let fetch = move || discover_at(&settings, &secrets, &at.to_string());
         let applied = match spawn_blocking(fetch).await.unwrap_or_else(Err) {
@@ -265,7 +266,7 @@ pub(crate) async fn follow_unknown_members(settings: Settings, node: Arc<Node>) 
             Err(why) => Err(why),
         };
         if let Err(why) = applied {
-            tracing::warn!(%why, "the topology of that member was not applied");
+            warn!(%why, "the topology of that member was not applied");
         }
     }
 }

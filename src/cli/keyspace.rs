@@ -6,11 +6,11 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
-use crate::resp::value::RespValue;
-use crate::runtime::host::{print_error, print_line};
-use crate::transfer::connection::map_field;
 use clap::{Arg, ArgMatches, Command};
+use kvorum_node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::host::{print_error, print_line};
+use kvorum_transfer::connection::map_field;
 
 use super::EXIT_USAGE;
 use super::client::{call_with_retry, node_address, node_args};

@@ -4,12 +4,12 @@
 use std::io;
 use std::time::Duration;
 
-use crate::diagnosis::wording::keyspace_name;
-use crate::resp::value::RespValue;
-use crate::ring::contract::ConsistencyLevel;
-use crate::ring::prefix_move::MoveFailure;
-use crate::runtime::time::Instant;
-use crate::transfer::connection::map_field;
+use kvorum_diagnosis::wording::keyspace_name;
+use kvorum_resp::value::RespValue;
+use kvorum_ring::contract::ConsistencyLevel;
+use kvorum_ring::prefix_move::MoveFailure;
+use kvorum_runtime::time::Instant;
+use kvorum_transfer::connection::map_field;
 
 use super::client::Client;
 

@@ -9,11 +9,11 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use crate::base::size::format_thousands;
-use crate::storage::load::inspect::{LogInspector, ProgressFn, SegmentStats, VerifyReport};
-use crate::storage::load::{CorruptRange, TornTail};
-use crate::storage::log::scan::AffectedVnodes;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use kvorum_base::size::format_thousands;
+use kvorum_storage::load::inspect::{LogInspector, ProgressFn, SegmentStats, VerifyReport};
+use kvorum_storage::load::{CorruptRange, TornTail};
+use kvorum_storage::log::scan::AffectedVnodes;
 
 use super::EXIT_USAGE;
 
@@ -354,12 +354,12 @@ fn verify_json(dir: &LogInspector, verdict: &VerifyReport) -> String {
 mod tests {
     use super::*;
 
-    use crate::base::fsync::FsyncPolicy;
-    use crate::base::id::VnodeId;
-    use crate::base::time::Hlc;
-    use crate::storage::log::disk::RealDisk;
-    use crate::storage::log::frame::FrameKind;
-    use crate::storage::log::{Log, LogLayout, Options};
+    use kvorum_base::fsync::FsyncPolicy;
+    use kvorum_base::id::VnodeId;
+    use kvorum_base::time::Hlc;
+    use kvorum_storage::log::disk::RealDisk;
+    use kvorum_storage::log::frame::FrameKind;
+    use kvorum_storage::log::{Log, LogLayout, Options};
     use std::fs;
     use std::sync::Arc;
 

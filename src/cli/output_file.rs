@@ -5,16 +5,16 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, IsTerminal, Seek, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::runtime::host::random_u64;
-use crate::transfer::about;
-use crate::transfer::backup::create::BackupOutput;
+use kvorum_runtime::host::random_u64;
+use kvorum_transfer::about;
+use kvorum_transfer::backup::create::BackupOutput;
 
 use super::stop_signals;
 
@@ -86,12 +86,6 @@ fn target_of_partial(name: &OsStr) -> Option<&[u8]> {
     let mut parts = name.as_encoded_bytes().strip_suffix(b".partial")?.rsplitn(2, |&it| it == b'.');
     let is_suffix = |text: &&[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_hexdigit);
     parts.next().filter(is_suffix).and(parts.next())
-}
-
-impl BackupOutput for File {
-    fn start_over(&mut self) -> io::Result<()> {
-        self.set_len(0).and_then(|()| self.rewind())
-    }
 }
 
 fn write_to_pipe<T>(

@@ -7,12 +7,12 @@
 
 use std::io;
 
-use crate::base::invisible_chars::strip_byte_order_mark;
-use crate::config::settings::Settings;
-use crate::node::hash_seed;
-use crate::peer::options::ClusterSecret;
-use crate::storage::node_state;
-use crate::storage::node_state::cluster_identity::ClusterIdentity;
+use kvorum_base::invisible_chars::strip_byte_order_mark;
+use kvorum_config::settings::Settings;
+use kvorum_node::hash_seed;
+use kvorum_peer::options::ClusterSecret;
+use kvorum_storage::node_state;
+use kvorum_storage::node_state::cluster_identity::ClusterIdentity;
 
 /// The cluster's secret (empty if it has none), followed by the other accepted ones.
 ///

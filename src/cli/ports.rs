@@ -3,15 +3,15 @@
 use std::fmt;
 use std::net::{Ipv4Addr, TcpListener};
 
-use crate::config::parse::peer_port_of;
+use kvorum_config::parse::peer_port_of;
 
 /// The free client ports that were found, and the ports that were skipped.
 #[derive(Debug)]
 pub(crate) struct PortScan {
     /// One for each node; its peer port is free too.
-    pub(crate) free: Vec<u16>,
+    pub free: Vec<u16>,
     /// Ports in use, in the order they were tried.
-    pub(crate) taken: Vec<u16>,
+    pub taken: Vec<u16>,
 }
 
 /// There are not enough free ports from the first on.

@@ -21,25 +21,26 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::command::acl::user::{DEFAULT_USER, User};
-use crate::command::spec::parse::is_keyword;
-use crate::command::table::resolve;
-use crate::config::members::member_text;
-use crate::config::settings::Settings;
-use crate::net::stream::Stream;
-use crate::node::access::user_table::UserTable;
-use crate::node::cluster::disk_state::SharedDiskState;
-use crate::resp::reply::Reply;
-use crate::resp::scanner::{RequestLimits, RequestScanner};
-use crate::ring::member::Member;
-use crate::runtime::lock::{Condvar, Mutex};
-use crate::runtime::task::{TaskSet, spawn, spawn_blocking};
-use crate::runtime::time::{Instant, sleep, timeout};
-use crate::server::origin::{ConnectionOrigin, DENIED_ERROR, ListenerRole};
-use crate::server::session::admission::LOADING_ERROR;
-use crate::server::sockets::ClientListeners;
-use crate::server::tls_acceptor::TlsAcceptor;
 use bytes::{Buf, BytesMut};
+use kvorum_command::acl::user::{DEFAULT_USER, User};
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::table::resolve;
+use kvorum_config::members::member_text;
+use kvorum_config::settings::Settings;
+use kvorum_net::stream::Stream;
+use kvorum_node::access::user_table::UserTable;
+use kvorum_node::cluster::disk_state::SharedDiskState;
+use kvorum_resp::reply::Reply;
+use kvorum_resp::scanner::{RequestLimits, RequestScanner};
+use kvorum_ring::member::Member;
+use kvorum_runtime::info;
+use kvorum_runtime::lock::{Condvar, Mutex};
+use kvorum_runtime::task::{TaskSet, spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, sleep, timeout};
+use kvorum_server::origin::{ConnectionOrigin, DENIED_ERROR, ListenerRole};
+use kvorum_server::session::admission::LOADING_ERROR;
+use kvorum_server::sockets::ClientListeners;
+use kvorum_server::tls_acceptor::TlsAcceptor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
 
@@ -292,7 +293,7 @@ impl PreJoinServer {
             return Err(format!("{why}. Nothing was done"));
         }
         let (node, cluster) = (self.settings.node, &self.settings.cluster);
-        tracing::info!("initializing cluster {cluster}");
+        info!("initializing cluster {cluster}");
         Ok(format!("{node} is initializing cluster {cluster}; waiting nodes join automatically"))
     }
 }

@@ -1,5 +1,5 @@
 //! Fetches the cluster's problems with `KV.DIAGNOSE`, and prints them for the tools. The rules are
-//! in [`crate::diagnosis`].
+//! in [`kvorum_diagnosis`].
 
 use std::io;
 
@@ -7,10 +7,10 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use serde_json::{Value, json};
 
-use crate::diagnosis::problem::ProblemKind;
-use crate::diagnosis::wording::shell_word;
-use crate::resp::value::RespValue;
-use crate::transfer::connection::map_field;
+use kvorum_diagnosis::problem::ProblemKind;
+use kvorum_diagnosis::wording::shell_word;
+use kvorum_resp::value::RespValue;
+use kvorum_transfer::connection::map_field;
 
 use super::client::{Client, node_address, node_args};
 use super::client_tls;

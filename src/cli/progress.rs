@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 
-use crate::transfer::connection::{Credentials, ServerAddress};
-use crate::transfer::report::ProgressDisplay;
-use crate::transfer::target::TargetCluster;
+use kvorum_transfer::connection::{Credentials, ServerAddress};
+use kvorum_transfer::report::ProgressDisplay;
+use kvorum_transfer::target::TargetCluster;
 
 use super::client::node_address;
 use super::client_tls;

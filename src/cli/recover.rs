@@ -11,10 +11,10 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::diagnosis::wording::keyspace_name;
-use crate::resp::value::RespValue;
-use crate::transfer::connection::map_field;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use kvorum_diagnosis::wording::keyspace_name;
+use kvorum_resp::value::RespValue;
+use kvorum_transfer::connection::map_field;
 
 use super::client::{Client, conclude, node_address};
 use super::confirmation::{warn_and_confirm, yes_arg};

@@ -14,17 +14,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tracing::{info, warn};
-
-use crate::config::redis_conf::RedisFiles;
-use crate::config::secret::{Secret, random_hex};
-use crate::config::settings::Settings;
-use crate::server::Server;
-use crate::storage::node_state;
-use crate::transfer::connection::{Credentials, ServerAddress};
-use crate::transfer::file::{Destination, import_path};
-use crate::transfer::report::{ProgressDisplay, TransferReport};
-use crate::transfer::target::TargetCluster;
+use kvorum_config::redis_conf::RedisFiles;
+use kvorum_config::secret::{Secret, random_hex};
+use kvorum_config::settings::Settings;
+use kvorum_runtime::{info, warn};
+use kvorum_server::Server;
+use kvorum_storage::node_state;
+use kvorum_transfer::connection::{Credentials, ServerAddress};
+use kvorum_transfer::file::{Destination, import_path};
+use kvorum_transfer::report::{ProgressDisplay, TransferReport};
+use kvorum_transfer::target::TargetCluster;
 
 const PENDING: &str = "redis-import-pending";
 

@@ -2,12 +2,13 @@
 
 use std::io;
 
-use crate::config::error::SetupError;
-use crate::config::settings::Settings;
-use crate::ring::member::DEFAULT_REGION;
-use crate::ring::region::{Home, RegionError};
-use crate::ring::topology::{Topology, TopologyError};
-use crate::storage::node_state;
+use kvorum_config::error::SetupError;
+use kvorum_config::settings::Settings;
+use kvorum_ring::member::DEFAULT_REGION;
+use kvorum_ring::region::{Home, RegionError};
+use kvorum_ring::topology::{Topology, TopologyError};
+use kvorum_runtime::warn;
+use kvorum_storage::node_state;
 
 /// The topology of a cluster that is created with these settings.
 pub(super) fn founding_topology(settings: &Settings) -> io::Result<Topology> {
@@ -51,7 +52,7 @@ pub(super) fn check_recorded(settings: &Settings, topology: &Topology) -> io::Re
     }
     if let Some(wanted) = settings.home.as_ref().filter(|wanted| Some(*wanted) != home) {
         let (wanted, home) = (wanted.name(), home.map_or("not set", Home::name));
-        tracing::warn!(
+        warn!(
             "--home {wanted} is ignored: the cluster's home is {home}; `kvorum cluster commit home \
              {wanted}` changes it"
         );

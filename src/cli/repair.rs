@@ -11,11 +11,11 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::base::size::format_thousands;
-use crate::resp::value::RespValue;
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
 use clap::{Arg, ArgMatches, Command, value_parser};
+use kvorum_base::size::format_thousands;
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
 
 use super::client::{Client, conclude, fail, node_address, node_args};
 
@@ -177,7 +177,7 @@ mod tests {
         let bar = progress.bar(Duration::from_secs(4));
         assert!(bar.starts_with("[########........................] 1/4 comparisons, 1,234 keys"));
         assert!(bar.contains("12 s left"), "{bar}");
-        assert!(RepairStatus::read(&RespValue::error("ERR no")).is_err());
+        assert!(RepairStatus::read(&RespValue::Error("ERR no".into())).is_err());
     }
 
     #[test]

@@ -10,10 +10,10 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::diagnosis::wording::shell_word;
-use crate::transfer::about;
-use crate::transfer::backup::restore::{Restore, RestoreScope, check};
-use crate::transfer::report::TransferReport;
+use kvorum_diagnosis::wording::shell_word;
+use kvorum_transfer::about;
+use kvorum_transfer::backup::restore::{Restore, RestoreScope, check};
+use kvorum_transfer::report::TransferReport;
 
 use super::client::node_args;
 use super::confirmation::{prompt, warn_and_confirm, yes_arg};

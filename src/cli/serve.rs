@@ -7,40 +7,41 @@ use std::pin::pin;
 use std::process::{self, ExitCode};
 use std::sync::Arc;
 
-use crate::admin::AdminPort;
-use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
-use crate::config::error::SetupError;
-use crate::config::keywords::LogFormat;
-use crate::config::memory_limit::container_limit;
-use crate::config::settings::Settings;
-use crate::meta::persistent_state::PersistentState;
-use crate::net::listener::Listener;
-use crate::node::Node;
-use crate::node::cluster::config_fingerprint::flags_of;
-use crate::node::cluster::disk_state::SharedDiskState;
-use crate::node::common::options::Options;
-use crate::node::disk_watchdog::{DiskWatchdog, watch_startup};
-use crate::node::linear::files::GroupFiles;
-use crate::peer::encryption::LinkEncryption;
-use crate::peer::keyring::Keyring;
-use crate::peer::options::ClusterSecret;
-use crate::peer::stream::BacklogLimits;
-use crate::ring::layout;
-use crate::ring::topology::Topology;
-use crate::ring::topology::groups::GroupId;
-use crate::runtime::host::StopSignals;
-use crate::runtime::task::{TaskSet, TaskThread, spawn, spawn_blocking};
-use crate::runtime::thread;
-use crate::script::engine::STACK_SIZE;
-use crate::server::sockets::{ClientListeners, listen_tcp};
-use crate::server::tls_acceptor::TlsAcceptor;
-use crate::server::{self, Server, linger, output_limit, user_source};
-use crate::storage::allocator::purge_huge_allocations_eagerly;
-use crate::storage::log::disk::local_disk;
-use crate::storage::log::{self, Log, LogLayout};
-use crate::storage::node_state::NodeState;
-use crate::storage::node_state::cluster_identity::ClusterIdentity;
-use crate::storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
+use kvorum_admin::AdminPort;
+use kvorum_config::environment::{LOG_COLOR, STOP_WITH_STDIN};
+use kvorum_config::error::SetupError;
+use kvorum_config::keywords::LogFormat;
+use kvorum_config::memory_limit::container_limit;
+use kvorum_config::settings::Settings;
+use kvorum_meta::persistent_state::PersistentState;
+use kvorum_net::listener::Listener;
+use kvorum_node::Node;
+use kvorum_node::cluster::config_fingerprint::flags_of;
+use kvorum_node::cluster::disk_state::SharedDiskState;
+use kvorum_node::common::options::Options;
+use kvorum_node::disk_watchdog::{DiskWatchdog, watch_startup};
+use kvorum_node::linear::files::GroupFiles;
+use kvorum_peer::encryption::LinkEncryption;
+use kvorum_peer::keyring::Keyring;
+use kvorum_peer::options::ClusterSecret;
+use kvorum_peer::stream::BacklogLimits;
+use kvorum_ring::layout;
+use kvorum_ring::topology::Topology;
+use kvorum_ring::topology::groups::GroupId;
+use kvorum_runtime::host::StopSignals;
+use kvorum_runtime::task::{TaskSet, TaskThread, spawn, spawn_blocking};
+use kvorum_runtime::thread;
+use kvorum_runtime::{error, info, log_target, warn};
+use kvorum_script::engine::STACK_SIZE;
+use kvorum_server::sockets::{ClientListeners, listen_tcp};
+use kvorum_server::tls_acceptor::TlsAcceptor;
+use kvorum_server::{self as server, Server, linger, output_limit, user_source};
+use kvorum_storage::allocator::purge_huge_allocations_eagerly;
+use kvorum_storage::log::disk::local_disk;
+use kvorum_storage::log::{self, Log, LogLayout};
+use kvorum_storage::node_state::NodeState;
+use kvorum_storage::node_state::cluster_identity::ClusterIdentity;
+use kvorum_storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
 use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use tracing_subscriber::EnvFilter;
@@ -68,10 +69,10 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
     init_logging(&settings);
     server::fd_limit::raise_limit();
     for warning in settings.warnings() {
-        tracing::warn!("{warning}");
+        warn!("{warning}");
     }
     if let Some(limit_bytes) = container_limit().filter(|_| settings.maxmemory == 0) {
-        tracing::warn!(
+        warn!(
             limit_bytes,
             "memory is limited but maxmemory is not set, so the node is killed or throttled at \
              the limit; with --maxmemory 60% it moves values to disk instead"
@@ -95,8 +96,8 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            if tracing::enabled!(tracing::Level::ERROR) {
-                tracing::error!("{} cannot serve: {why}", settings.node);
+            if tracing::enabled!(target: log_target!(), tracing::Level::ERROR) {
+                error!("{} cannot serve: {why}", settings.node);
             } else {
                 // Report a fatal error even if the log filter hides it.
                 let _ = writeln!(io::stderr(), "kvorum: {} cannot serve: {why}", settings.node);
@@ -121,7 +122,8 @@ fn make_absolute(path: &mut PathBuf) {
 }
 
 /// What to do after an orderly shutdown.
-pub(crate) enum ExitAction {
+pub enum ExitAction {
+    /// The process ends.
     Stop,
     /// The data directory has changed in a way that only a new process can apply.
     Restart,
@@ -158,7 +160,7 @@ fn use_colours() -> bool {
 
 /// Starts the node and the client listener, and shuts both down on request. The listener is open
 /// during log replay, so that clients get `-LOADING` and can see the progress.
-pub(crate) async fn serve(settings: &Settings) -> io::Result<ExitAction> {
+pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let mut signals = StopSignals::listen()?;
     let tls = TlsAcceptor::start(&settings.tls)?;
     client_tls::enable_for_node(settings);
@@ -177,7 +179,7 @@ pub(crate) async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     tokio::select! {
         biased;
         why = signals.recv() => {
-            tracing::info!("shutting down before joining a cluster: {why}");
+            info!("shutting down before joining a cluster: {why}");
             return Ok(ExitAction::Stop);
         }
         joined = spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => joined??,
@@ -218,7 +220,7 @@ pub(crate) async fn serve(settings: &Settings) -> io::Result<ExitAction> {
             stop_reason.await
         }
     };
-    tracing::info!("shutting down: {why}");
+    info!("shutting down: {why}");
     admin.detach();
     node.leave().await;
     stop.send_replace(true);
@@ -291,7 +293,7 @@ fn open_node(
 fn report_start(settings: &Settings, node: &Node, addresses: &str) {
     let contracts: Vec<String> = node.cluster.contracts().iter().map(ToString::to_string).collect();
     let contracts = contracts.join(" and also ");
-    tracing::info!(
+    info!(
         "{} of cluster {} serves clients on {addresses} ({contracts}); its data is in {}",
         settings.node,
         settings.cluster,
@@ -365,7 +367,7 @@ fn startup_topology(
             );
             return Err(SetupError(why).into());
         }
-        tracing::info!(
+        info!(
             "using the stored topology of epoch {} for members and placement instead of --members",
             stored.epoch().0
         );
@@ -404,7 +406,7 @@ fn check_level(settings: &Settings, node_state: &NodeState) -> io::Result<()> {
         None => {
             let new = settings.contract();
             if let Some(old) = stored.filter(|old| new.r() < old.r() || new.w() < old.w()) {
-                tracing::warn!("the settings lower the default keyspace from {old} to {new}");
+                warn!("the settings lower the default keyspace from {old} to {new}");
             }
             Ok(())
         }
@@ -441,9 +443,7 @@ fn warn_of_overridden_layout(settings: &Settings, topology: &Topology) {
             false => format!("`kvorum cluster commit layout {requested}` changes it"),
         };
         let actual = actual.name();
-        tracing::warn!(
-            "--layout {requested} is ignored: the cluster's layout is {actual}; {remedy}"
-        );
+        warn!("--layout {requested} is ignored: the cluster's layout is {actual}; {remedy}");
     }
 }
 

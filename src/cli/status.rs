@@ -11,15 +11,15 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::base::size::format_bytes;
-use crate::linear::replica::amnesia::split_term;
-use crate::membership::usage::{ResourceUsage, fullest};
-use crate::resp::value::RespValue;
-use crate::runtime::host::print_line;
-use crate::runtime::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table};
+use kvorum_base::size::format_bytes;
+use kvorum_linear::replica::amnesia::split_term;
+use kvorum_membership::usage::{ResourceUsage, fullest};
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::host::print_line;
+use kvorum_runtime::thread;
 use serde_json::Value;
 
 use super::client::{Client, fail, node_address, node_args};

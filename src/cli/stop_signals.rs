@@ -8,7 +8,7 @@ use std::{fs, process, thread};
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::transfer::target::TargetCluster;
+use kvorum_transfer::target::TargetCluster;
 
 /// The files to remove on a signal; `None` before the handlers are installed.
 static REMOVABLE: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);

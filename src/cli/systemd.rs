@@ -4,6 +4,8 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use kvorum_runtime::warn;
+
 /// Reports that the start is complete, if a service manager waits for that. Readiness that depends
 /// on other nodes is not awaited: the first node of a cluster would never finish starting.
 pub(super) fn notify_started(status: &str) {
@@ -11,7 +13,7 @@ pub(super) fn notify_started(status: &str) {
     let message = format!("READY=1\nSTATUS={status}");
     let send = || UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address(&name)?);
     if let Err(why) = send() {
-        tracing::warn!(%why, "cannot notify the service manager; it may consider the start failed");
+        warn!(%why, "cannot notify the service manager; it may consider the start failed");
     }
 }
 

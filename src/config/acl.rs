@@ -25,7 +25,7 @@ pub struct AclSettings {
 
 impl AclSettings {
     /// Whether they name any users.
-    pub(crate) fn has_users(&self) -> bool {
+    pub fn has_users(&self) -> bool {
         self.file.is_some() || self.lines.is_some()
     }
 
@@ -33,7 +33,7 @@ impl AclSettings {
     ///
     /// # Errors
     /// The file cannot be read, or both sources are set.
-    pub(crate) fn read(&self) -> Result<Option<(String, String)>, String> {
+    pub fn read(&self) -> Result<Option<(String, String)>, String> {
         let (text, source) = match (&self.file, &self.lines) {
             (None, None) => return Ok(None),
             (Some(_), Some(_)) => {
@@ -55,7 +55,7 @@ impl AclSettings {
 }
 
 /// Replaces the ACL file atomically. A new file is readable only by its owner.
-pub(crate) fn write_acl_file(path: &Path, text: &str) -> io::Result<()> {
+pub fn write_acl_file(path: &Path, text: &str) -> io::Result<()> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     replace_file(path, text.as_bytes())
 }

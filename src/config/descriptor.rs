@@ -44,12 +44,12 @@ pub enum SettingDefault {
 
 impl SettingDescriptor {
     /// Its environment variable.
-    pub(crate) fn variable(&self) -> String {
+    pub fn variable(&self) -> String {
         variable_of(self.name)
     }
 
     /// Its name, then its alias.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
+    pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
         std::iter::once(self.name).chain(self.alias)
     }
 
@@ -64,12 +64,12 @@ impl SettingDescriptor {
     }
 
     /// Whether it authenticates clients or nodes, and so must not be unset by accident.
-    pub(crate) fn is_credential(&self) -> bool {
+    pub fn is_credential(&self) -> bool {
         self.secret || self.is_peer_secret()
     }
 
     /// Whether it is a whole number without a unit.
-    pub(crate) fn is_count(&self) -> bool {
+    pub fn is_count(&self) -> bool {
         matches!(self.value, "COUNT" | "SECONDS")
     }
 
@@ -81,7 +81,7 @@ impl SettingDescriptor {
 }
 
 /// Finds a setting by name or alias.
-pub(crate) fn find_setting(name: &str) -> Option<&'static SettingDescriptor> {
+pub fn find_setting(name: &str) -> Option<&'static SettingDescriptor> {
     SETTINGS.iter().find(|descriptor| descriptor.names().any(|known| known == name))
 }
 

@@ -102,12 +102,12 @@ fn check_unknown(name: &str, rest: &str) -> Result<String, ConfigError> {
 }
 
 /// The variable for a connection flag of the command-line tools.
-pub(crate) fn cli_variable(flag: &str) -> String {
+pub fn cli_variable(flag: &str) -> String {
     format!("{PREFIX}CLI_{}", flag.to_uppercase())
 }
 
 /// The value of that variable, unless it is empty or Kubernetes has made it.
-pub(crate) fn read_cli_variable(flag: &str) -> Option<String> {
+pub fn read_cli_variable(flag: &str) -> Option<String> {
     debug_assert!(CLI_FLAGS.contains(&flag), "a node would not know it");
     let text = std::env::var(cli_variable(flag)).ok()?;
     (!text.is_empty() && !is_service_link(&flag.to_uppercase(), &text)).then_some(text)

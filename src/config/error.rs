@@ -94,10 +94,11 @@ impl std::error::Error for ConfigError {}
 /// A mistake in the settings, or in a file that they name, which shows only while the node starts.
 /// It has the exit code of a [`ConfigError`], because another start would fail in the same way.
 #[derive(Debug)]
-pub(crate) struct SetupError(pub(crate) String);
+pub struct SetupError(pub String);
 
 impl SetupError {
-    pub(crate) fn is_cause_of(error: &io::Error) -> bool {
+    /// Whether `error` wraps an error of this type.
+    pub fn is_cause_of(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|cause| cause.is::<SetupError>())
     }
 }

@@ -3,13 +3,13 @@
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::base::events::EventClassSet;
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::fsync::FsyncPolicy;
-use crate::base::limits::VNODES_MAX;
-use crate::ring::contract::ConsistencyLevel;
-use crate::ring::layout::Layout;
-use crate::ring::slot::is_vnode_count;
+use kvorum_base::events::EventClassSet;
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::limits::VNODES_MAX;
+use kvorum_ring::contract::ConsistencyLevel;
+use kvorum_ring::layout::Layout;
+use kvorum_ring::slot::is_vnode_count;
 
 use super::parse::{InvalidValue, yes_no};
 

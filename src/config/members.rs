@@ -1,9 +1,9 @@
 //! Parses and formats `--members`.
 
-use crate::base::id::NodeId;
-use crate::ring::member::{Address, DEFAULT_REGION, Member};
-use crate::ring::region::{ANY_REGION, Home};
-use crate::ring::topology::MEMBERS_MAX;
+use kvorum_base::id::NodeId;
+use kvorum_ring::member::{Address, DEFAULT_REGION, Member};
+use kvorum_ring::region::{ANY_REGION, Home};
+use kvorum_ring::topology::MEMBERS_MAX;
 
 use super::parse::{count, host, name, peer_port_of, port};
 
@@ -12,7 +12,7 @@ const MEMBER_FORM: &str = "must be ID=HOST:PORT, with @PEERPORT, ;region=NAME, ;
     ;weight=NUMBER as optional suffixes, members separated by commas";
 
 /// Parses a member list and sorts it by id. An entry without an id gets its position, from 1.
-pub(crate) fn members(text: &str) -> Result<Vec<Member>, String> {
+pub fn members(text: &str) -> Result<Vec<Member>, String> {
     let entries = text.split(',').map(str::trim);
     let mut members: Vec<Member> = entries
         .zip(1u16..)
@@ -50,7 +50,7 @@ pub(crate) fn members(text: &str) -> Result<Vec<Member>, String> {
 ///
 /// # Errors
 /// What is wrong with the text.
-pub(crate) fn parse_member(text: &str) -> Result<Member, String> {
+pub fn parse_member(text: &str) -> Result<Member, String> {
     if !text.contains('=') || text.starts_with('=') {
         return Err(format!("{text:?} is not a valid member: use n4=HOST:PORT"));
     }
@@ -102,7 +102,7 @@ fn member(entry: &str, position: u16) -> Result<Member, String> {
 ///
 /// # Errors
 /// Why the name is invalid.
-pub(crate) fn zone(text: &str) -> Result<String, String> {
+pub fn zone(text: &str) -> Result<String, String> {
     name(text).map_err(|why| format!("the zone {why}"))
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn zone(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Why the name is invalid.
-pub(crate) fn region(text: &str) -> Result<String, String> {
+pub fn region(text: &str) -> Result<String, String> {
     match text.eq_ignore_ascii_case(ANY_REGION) {
         true => Err(format!("no region can be called {ANY_REGION}")),
         // A name in another letter case would be another region, and be copied to.
@@ -124,7 +124,7 @@ pub(crate) fn region(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Why the name is invalid.
-pub(crate) fn home(text: &str) -> Result<Home, String> {
+pub fn home(text: &str) -> Result<Home, String> {
     match text.eq_ignore_ascii_case(ANY_REGION) {
         true => Ok(Home::Any),
         false => region(text).map(Home::Region),
@@ -142,7 +142,7 @@ pub(super) fn join(text: &str) -> Result<String, String> {
 }
 
 /// A member's client address, in the syntax of `--join`.
-pub(crate) fn address_text(member: &Member) -> String {
+pub fn address_text(member: &Member) -> String {
     Address { host: member.host.clone(), port: member.client_port }.to_string()
 }
 

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::base::limits::MEMORY_MAX;
+use kvorum_base::limits::MEMORY_MAX;
 
 use super::parse::{InvalidValue, size};
 
@@ -48,14 +48,14 @@ fn read(file: impl AsRef<Path>) -> String {
 }
 
 /// The limit of this process's cgroups, in bytes, if it is below the machine's memory.
-pub(crate) fn container_limit() -> Option<u64> {
+pub fn container_limit() -> Option<u64> {
     let limit = cgroup_limit(Path::new(CGROUP_ROOT), &read("/proc/self/cgroup"))?;
     // An unlimited cgroup reports `max`, or a number larger than any machine's memory.
     total_memory(&read("/proc/meminfo")).is_none_or(|total| limit < total).then_some(limit)
 }
 
 /// The memory limit of this process, in bytes; 0 if unknown.
-pub(crate) fn memory_limit() -> u64 {
+pub fn memory_limit() -> u64 {
     container_limit().or_else(|| total_memory(&read("/proc/meminfo"))).unwrap_or(0)
 }
 

@@ -11,19 +11,21 @@ use super::tls::TlsSettings;
 
 /// A node's address, and what it asks of clients.
 #[derive(Debug)]
-pub(crate) struct NodeContact {
+pub struct NodeContact {
     /// A host, or the path of a Unix socket.
-    pub(crate) host: String,
-    pub(crate) port: u16,
+    pub host: String,
+    /// The port to connect to.
+    pub port: u16,
     /// Set if that port speaks TLS.
-    pub(crate) tls: Option<TlsSettings>,
-    pub(crate) password: Option<Secret>,
+    pub tls: Option<TlsSettings>,
+    /// The password for AUTH.
+    pub password: Option<Secret>,
 }
 
 impl NodeContact {
     /// Reads the file at `path` and the environment, as the node does. Without `wants_tls`, the plain
     /// port is chosen if there is one.
-    pub(crate) fn read(path: &str, wants_tls: Option<bool>) -> Result<NodeContact, ConfigError> {
+    pub fn read(path: &str, wants_tls: Option<bool>) -> Result<NodeContact, ConfigError> {
         let flags = server_command().get_matches_from(["server", &format!("--config={path}")]);
         let sources = SettingSources::gather(&flags, std::env::vars_os())?;
         Ok(NodeContact::of(Settings::read_for_tool(&sources)?, wants_tls))

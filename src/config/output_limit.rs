@@ -5,8 +5,8 @@
 
 use std::fmt;
 
-use crate::base::limits::OUTPUT_BUFFER_MAX;
-use crate::base::size;
+use kvorum_base::limits::OUTPUT_BUFFER_MAX;
+use kvorum_base::size;
 
 use super::parse::InvalidValue;
 

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::base::size::parse_bytes;
-use crate::ring::member::Address;
+use kvorum_base::size::parse_bytes;
+use kvorum_ring::member::Address;
 
 /// The longest zone, cluster or host name, in bytes.
 const NAME_SIZE_MAX: usize = 253;
@@ -126,7 +126,7 @@ pub(super) fn period(text: &str) -> Result<Option<Duration>, InvalidValue> {
 }
 
 /// Parses `yes` or `no`, and also `true` or `false`, into which YAML turns them.
-pub(crate) fn yes_no(text: &str) -> Result<bool, InvalidValue> {
+pub fn yes_no(text: &str) -> Result<bool, InvalidValue> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "true" => Ok(true),
         "no" | "false" => Ok(false),
@@ -140,7 +140,7 @@ pub(super) fn yes_or_no(yes: bool) -> String {
 }
 
 /// A port.
-pub(crate) fn port(text: &str) -> Result<u16, String> {
+pub fn port(text: &str) -> Result<u16, String> {
     count(text, 1..=65_535).map_err(|_| "must be a port from 1 to 65535".to_owned())
 }
 

@@ -8,12 +8,12 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 
-use crate::base::id::NodeId;
-use crate::ring::contract::{ConsistencyLevel, Contract, ContractError};
-use crate::ring::layout::Layout;
-use crate::ring::member::{DEFAULT_REGION, Member};
-use crate::ring::region::{Home, RegionError};
-use crate::ring::slot::vnode_count_for;
+use kvorum_base::id::NodeId;
+use kvorum_ring::contract::{ConsistencyLevel, Contract, ContractError};
+use kvorum_ring::layout::Layout;
+use kvorum_ring::member::{DEFAULT_REGION, Member};
+use kvorum_ring::region::{Home, RegionError};
+use kvorum_ring::slot::vnode_count_for;
 
 use super::descriptor::{SettingDefault, SettingDescriptor, find_setting};
 use super::error::{ConfigError, SettingSource};
@@ -27,7 +27,7 @@ use super::tls::PeerEncryption;
 impl Settings {
     /// Reads the settings from the flags (of [`super::descriptor::server_command`]), the
     /// environment and the file.
-    pub(crate) fn from_command_line(flags: &ArgMatches) -> Result<Settings, ConfigError> {
+    pub fn from_command_line(flags: &ArgMatches) -> Result<Settings, ConfigError> {
         Settings::read(&SettingSources::gather(flags, std::env::vars_os())?)
     }
 

@@ -11,7 +11,7 @@ use super::replace_file::replace_file;
 
 /// Sets these values in the file at `path`. On an error, which names the reason, the file is
 /// unchanged unless only the last sync has failed.
-pub(crate) fn rewrite(path: &Path, values: &[(&SettingDescriptor, String)]) -> Result<(), String> {
+pub fn rewrite(path: &Path, values: &[(&SettingDescriptor, String)]) -> Result<(), String> {
     let file = CommentedText::read(path)?;
     let before = &file.text;
     let after = match redis_conf::is_redis_conf(path, before) {

@@ -66,7 +66,7 @@ pub(super) fn read_secret_file(
 }
 
 /// This many hexadecimal digits from the system's random source.
-pub(crate) fn random_hex(digits: usize) -> std::io::Result<String> {
+pub fn random_hex(digits: usize) -> std::io::Result<String> {
     let mut bytes = vec![0; digits];
     provider()
         .secure_random

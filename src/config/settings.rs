@@ -12,17 +12,17 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::base::events::EventClassSet;
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use kvorum_base::events::EventClassSet;
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::NodeId;
+use kvorum_base::limits::{
     CLIENTS_MAX, MEMORY_MAX, QUERY_BUFFER_MAX, REPLICAS_MAX, VALUE_SIZE_MAX,
 };
-use crate::ring::contract::{ConsistencyLevel, Contract};
-use crate::ring::layout::Layout;
-use crate::ring::member::{Address, Member};
-use crate::ring::region::Home;
+use kvorum_ring::contract::{ConsistencyLevel, Contract};
+use kvorum_ring::layout::Layout;
+use kvorum_ring::member::{Address, Member};
+use kvorum_ring::region::Home;
 
 use super::acl::{AclSettings, pubsub_default};
 use super::bind::BindAddresses;
@@ -102,7 +102,7 @@ pub struct Settings {
     /// Whether the operator named the layout; otherwise it follows from the number of members.
     pub is_layout_given: bool,
     /// The level of the default keyspace, if the operator named it.
-    pub(crate) level: Option<ConsistencyLevel>,
+    pub level: Option<ConsistencyLevel>,
     /// The fsync policy of that keyspace at level `linear`.
     pub linear_fsync: FsyncPolicy,
     /// The replication factor; see [`Settings::contract`].
@@ -216,9 +216,9 @@ pub struct Settings {
     /// Warnings about input that has no effect, one log line each.
     pub without_effect: Vec<String>,
     /// The [tuning parameters](super::tuning) that CONFIG SET has set, by name.
-    pub(crate) tuning: BTreeMap<&'static str, String>,
+    pub tuning: BTreeMap<&'static str, String>,
     /// The names of the settings that CONFIG SET has set, which CONFIG REWRITE writes.
-    pub(crate) set_at_runtime: BTreeSet<&'static str>,
+    pub set_at_runtime: BTreeSet<&'static str>,
 }
 
 impl Settings {
@@ -229,22 +229,22 @@ impl Settings {
     }
 
     /// The client port as Redis reports it: 0 if it is closed.
-    pub(crate) fn open_port(&self) -> u16 {
+    pub fn open_port(&self) -> u16 {
         if self.is_port_closed { 0 } else { self.port }
     }
 
     /// Whether any TCP port gives access to the data.
-    pub(crate) fn has_tcp_clients(&self) -> bool {
+    pub fn has_tcp_clients(&self) -> bool {
         !self.is_port_closed || self.replica_port != 0 || self.tls.port != 0
     }
 
     /// Whether TLS replaces plain TCP: on the Sentinel and replica ports, and for all of `--join`.
-    pub(crate) fn is_tls_only(&self) -> bool {
+    pub fn is_tls_only(&self) -> bool {
         self.is_port_closed && self.tls.port != 0
     }
 
     /// Whether protected mode turns away the clients of other machines.
-    pub(crate) fn is_protected(&self) -> bool {
+    pub fn is_protected(&self) -> bool {
         self.protected_mode && self.requirepass.is_none()
     }
 
@@ -255,7 +255,7 @@ impl Settings {
     }
 
     /// The addresses of the peer port, if it has any.
-    pub(crate) fn peer_bind(&self) -> Option<BindAddresses> {
+    pub fn peer_bind(&self) -> Option<BindAddresses> {
         match self.is_peer_port_protected() {
             true => self.bind.loopback_only(),
             false => Some(self.bind.clone()),
@@ -264,14 +264,14 @@ impl Settings {
 
     /// Whether other machines can use the peer port without a secret. A peer reads and writes all
     /// keys, so that would undermine whatever guards the client ports.
-    pub(crate) fn is_peer_port_open(&self) -> bool {
+    pub fn is_peer_port_open(&self) -> bool {
         let is_also_empty = self.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty());
         (self.secret.is_none() || is_also_empty)
             && self.peer_bind().is_some_and(|bind| bind.exposed().is_some())
     }
 
     /// N, R and W as configured; the topology caps them by the number of members.
-    pub(crate) fn contract(&self) -> Contract {
+    pub fn contract(&self) -> Contract {
         let contract = match self.level {
             Some(ConsistencyLevel::Linear) => Contract::linear(self.n, self.linear_fsync),
             _ => Contract::new(self.n, self.r, self.w),
@@ -280,7 +280,7 @@ impl Settings {
     }
 
     /// The second contract during a change of R or W.
-    pub(crate) fn contract_also(&self) -> Option<Contract> {
+    pub fn contract_also(&self) -> Option<Contract> {
         let (r, w) = self.r_w_also();
         let is_changed = self.r_also + self.w_also > 0;
         is_changed.then(|| Contract::new(self.n, r, w).expect("checked at the start"))

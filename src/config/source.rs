@@ -73,7 +73,7 @@ impl SettingSources {
     ///
     /// # Panics
     /// If a name is not a setting.
-    pub(crate) fn of<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> SettingSources {
+    pub fn of<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> SettingSources {
         let mut sources = SettingSources::default();
         for (name, text) in pairs {
             sources.add(
@@ -86,7 +86,7 @@ impl SettingSources {
     }
 
     /// What was given for `name`.
-    pub(crate) fn get(&self, name: &str) -> Option<GivenSetting> {
+    pub fn get(&self, name: &str) -> Option<GivenSetting> {
         self.given.get(name).cloned()
     }
 

@@ -7,9 +7,11 @@ use TuningKind::{Count, Signed, Size, Switch};
 
 /// One tuning parameter.
 #[derive(Debug)]
-pub(crate) struct TuningParameter {
-    pub(crate) name: &'static str,
-    pub(crate) default: &'static str,
+pub struct TuningParameter {
+    /// The setting's name.
+    pub name: &'static str,
+    /// Its default, as text.
+    pub default: &'static str,
     kind: TuningKind,
 }
 
@@ -33,7 +35,7 @@ const fn parameter(name: &'static str, default: &'static str, kind: TuningKind) 
 
 /// All parameters. The defaults of the encoding thresholds are those that OBJECT ENCODING and PFADD
 /// use.
-pub(crate) static TUNING: &[TuningParameter] = &[
+pub static TUNING: &[TuningParameter] = &[
     parameter("hash-max-listpack-entries", "512", Count(LONG_MAX)),
     parameter("hash-max-listpack-value", "64", Size),
     parameter("list-max-listpack-size", "-2", Signed),
@@ -87,13 +89,13 @@ const ALIASES: [(&str, &str); 6] = [
 
 impl TuningParameter {
     /// Its name, then its older one.
-    pub(crate) fn names(&'static self) -> impl Iterator<Item = &'static str> {
+    pub fn names(&'static self) -> impl Iterator<Item = &'static str> {
         let aliases = ALIASES.into_iter().filter(|(_, name)| *name == self.name);
         std::iter::once(self.name).chain(aliases.map(|(alias, _)| alias))
     }
 
     /// Validates a value, and returns it as CONFIG GET shows it.
-    pub(crate) fn normalize(&self, text: &str) -> Result<String, InvalidValue> {
+    pub fn normalize(&self, text: &str) -> Result<String, InvalidValue> {
         match self.kind {
             Switch => yes_no(text).map(yes_or_no),
             Count(max) => count(text, 0..=max).map(|number: u64| number.to_string()),

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::base::invisible_chars::{self, strip_byte_order_mark};
-use crate::ring::layout::Layout;
+use kvorum_base::invisible_chars::{self, strip_byte_order_mark};
+use kvorum_ring::layout::Layout;
 
 use super::descriptor::{SettingDescriptor, find_setting};
 use super::memory_limit::memory_limit;

@@ -18,7 +18,7 @@
 
 use std::fmt;
 
-use crate::base::id::{MemberIndex, VnodeId};
+use kvorum_base::id::{MemberIndex, VnodeId};
 
 use super::quorum::{self, EffectiveQuorum, Quorum, QuorumOverride};
 use super::quorum_round::JointQuorum;
@@ -392,11 +392,11 @@ impl Admission<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::coordinator::reachability::Reachability;
-    use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
-    use crate::ring::topology::Topology;
+    use crate::reachability::Reachability;
+    use kvorum_base::id::NodeId;
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::member::Member;
+    use kvorum_ring::topology::Topology;
 
     const MEMBERS: u16 = 5;
     const VNODE: VnodeId = VnodeId(0);

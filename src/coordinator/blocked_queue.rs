@@ -24,9 +24,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::resp::reply::{Protocol, Reply};
-use crate::value::stream::id::StreamId;
-use crate::value::view::ValueKind;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::view::ValueKind;
 
 /// Why a wait ends without being served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -208,6 +208,7 @@ impl<T> Default for BlockedQueue<T> {
 
 impl<T> BlockedQueue<T> {
     /// The number of waiters.
+    #[allow(clippy::len_without_is_empty, reason = "no caller needs it")]
     pub fn len(&self) -> usize {
         self.waiters.len()
     }

@@ -1,5 +1,5 @@
 //! Quorum checks of large entries: what to do when a replica responds with a causal summary
-//! ([`crate::causality::summary`]) instead of its whole entry.
+//! ([`kvorum_causality::summary`]) instead of its whole entry.
 //!
 //! ```text
 //!   check ──► summary ─┬─ nothing beyond our snapshot ──► Same, Behind (to the state machine)
@@ -24,11 +24,11 @@
 //! Invariant: a replica is reported to have nothing beyond the operation's state only if that state
 //! covers its summary, and to store the state only if its summary covers the state.
 
-use crate::base::hash::Digest;
-use crate::causality::summary::{EntrySummary, ObservedEntry, ReplicaRelation};
+use kvorum_base::hash::Digest;
+use kvorum_causality::summary::{EntrySummary, ObservedEntry, ReplicaRelation};
 
 /// How often a check is retried before the whole entry is transferred.
-pub const RETRIES_MAX: u8 = 10;
+pub(crate) const RETRIES_MAX: u8 = 10;
 
 /// The interpretation of a replica's response to a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,7 +87,7 @@ pub fn answer_check(
 
 /// Interprets a replica's summary `theirs`, given the summary `seen` of the operation's state and
 /// this node's current summary `here`, after `retries` retries.
-pub fn on_check(
+pub(crate) fn on_check(
     theirs: &EntrySummary,
     seen: &EntrySummary,
     here: &EntrySummary,
@@ -118,7 +118,11 @@ pub fn on_check(
 
 /// Interprets the summary `theirs` of a write-back's target, given the summary `seen` of the state,
 /// after `retries` retries.
-pub fn on_write_back(theirs: &EntrySummary, seen: &EntrySummary, retries: u8) -> WriteBackVerdict {
+pub(crate) fn on_write_back(
+    theirs: &EntrySummary,
+    seen: &EntrySummary,
+    retries: u8,
+) -> WriteBackVerdict {
     match theirs.relation_to(seen) {
         ReplicaRelation::Same | ReplicaRelation::Ahead => WriteBackVerdict::Stored,
         ReplicaRelation::Behind | ReplicaRelation::Concurrent if retries < RETRIES_MAX => {
@@ -142,10 +146,10 @@ pub const fn backoff_ms(retries: u8) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::hash::Digest;
-    use crate::base::id::Actor;
-    use crate::base::time::{Dot, Hlc};
-    use crate::causality::context::CausalContext;
+    use kvorum_base::hash::Digest;
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::{Dot, Hlc};
+    use kvorum_causality::context::CausalContext;
 
     /// The summary after `one` writes by one coordinator and `two` by another.
     fn known(one: u64, two: u64) -> EntrySummary {

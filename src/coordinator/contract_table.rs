@@ -14,13 +14,13 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::VnodeId;
-use crate::ring::contract::Contract;
-use crate::ring::database::{Database, name_of};
-use crate::ring::key_placement::KeyPlacement;
-use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
-use crate::ring::topology::Topology;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::VnodeId;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::database::{Database, name_of};
+use kvorum_ring::key_placement::KeyPlacement;
+use kvorum_ring::keyspace_ring::{KeyspaceRing, Ring};
+use kvorum_ring::topology::Topology;
 
 use super::append_only_table::AppendOnlyTable;
 use super::quorum::{Quorum, QuorumError, QuorumOverride};
@@ -251,9 +251,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::ring::keyspaces::Keyspaces;
-    use crate::ring::member::Member;
+    use kvorum_base::id::NodeId;
+    use kvorum_ring::keyspaces::Keyspaces;
+    use kvorum_ring::member::Member;
 
     fn contract(r: usize, w: usize) -> Contract {
         Contract::new(3, r, w).unwrap()

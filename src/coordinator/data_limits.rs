@@ -8,7 +8,7 @@
 //! Only a vnode's coordinator evicts its keys, so the smallest member sets the limit for all. A
 //! member that is full nevertheless asks the coordinators of its vnodes to [evict](PeerQuota).
 
-use crate::base::id::VnodeId;
+use kvorum_base::id::VnodeId;
 
 /// Eviction keeps the data below its limits by this part of them, which leaves room for the writes
 /// between two batches.

@@ -34,12 +34,12 @@
 
 use smallvec::SmallVec;
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
-use crate::base::id::MemberIndex;
+use kvorum_base::id::MemberIndex;
 
 /// How long to wait for a connected peer to step down.
-pub const STEP_DOWN_TIMEOUT_MS: u64 = 10_000;
+pub(crate) const STEP_DOWN_TIMEOUT_MS: u64 = 10_000;
 
 /// How long to wait for a peer's vote on a failed node. That peer may have failed too.
 const FENCE_TIMEOUT_MS: u64 = 1_000;

@@ -11,8 +11,8 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::base::id::{MemberIndex, NodeId};
-use crate::ring::topology::MEMBERS_MAX;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_ring::topology::MEMBERS_MAX;
 
 use super::member_set::AtomicMemberSet;
 
@@ -21,7 +21,7 @@ const EMPTY: u32 = u32::MAX;
 
 /// The mapping between node ids and member indexes.
 #[derive(Debug)]
-pub struct MemberIndexTable {
+pub(crate) struct MemberIndexTable {
     /// The current or last node of each index.
     nodes: [AtomicU32; MEMBERS_MAX],
     /// The indexes in use.
@@ -30,7 +30,7 @@ pub struct MemberIndexTable {
 
 impl MemberIndexTable {
     /// Assigns indexes in id order.
-    pub fn new(members: impl IntoIterator<Item = NodeId>) -> MemberIndexTable {
+    pub(crate) fn new(members: impl IntoIterator<Item = NodeId>) -> MemberIndexTable {
         let table = MemberIndexTable {
             nodes: std::array::from_fn(|_| AtomicU32::new(EMPTY)),
             in_use: AtomicMemberSet::default(),
@@ -43,7 +43,7 @@ impl MemberIndexTable {
 
     /// Frees the indexes of removed members and assigns one to each new member, preferring one that
     /// was never used. `members` has at most [`MEMBERS_MAX`] elements.
-    pub fn update(&self, members: &[NodeId]) {
+    pub(crate) fn update(&self, members: &[NodeId]) {
         let gone = self.iter().filter(|&index| !members.contains(&self.node(index)));
         gone.for_each(|index| self.in_use.set(index, false));
         for &node in members {
@@ -65,22 +65,22 @@ impl MemberIndexTable {
     }
 
     /// The number of indexes in use.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.in_use.count()
     }
 
     /// The indexes in use.
-    pub fn iter(&self) -> impl Iterator<Item = MemberIndex> + Clone + use<> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = MemberIndex> + Clone + use<> {
         self.in_use.load().iter()
     }
 
     /// The current or last node with this index.
-    pub fn node(&self, index: MemberIndex) -> NodeId {
+    pub(crate) fn node(&self, index: MemberIndex) -> NodeId {
         NodeId(self.nodes[usize::from(index)].load(Ordering::Acquire) as u16)
     }
 
     /// The index of a member.
-    pub fn index_of(&self, node: NodeId) -> Option<MemberIndex> {
+    pub(crate) fn index_of(&self, node: NodeId) -> Option<MemberIndex> {
         self.iter().find(|&index| self.node(index) == node)
     }
 }

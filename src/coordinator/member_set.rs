@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::ring::topology::MEMBERS_MAX;
+use kvorum_ring::topology::MEMBERS_MAX;
 
-use crate::base::id::MemberIndex;
+use kvorum_base::id::MemberIndex;
 
 const WORDS: usize = MEMBERS_MAX.div_ceil(u64::BITS as usize);
 

@@ -20,9 +20,9 @@
 
 use smallvec::SmallVec;
 
-use crate::base::hash::Digest;
-use crate::base::id::NodeId;
-use crate::causality::summary::{EntrySummary, ObservedEntry};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::NodeId;
+use kvorum_causality::summary::{EntrySummary, ObservedEntry};
 
 use super::context_check::{self, CheckVerdict, WriteBackVerdict};
 use super::quorum_round::{self, QuorumFailure, Revision};

@@ -29,9 +29,9 @@
 
 use std::fmt;
 
-use crate::anti_entropy::recovery::RecoveryQuorums;
-use crate::base::limits::REPLICAS_MAX;
-use crate::ring::contract::{ConsistencyLevel, majority};
+use kvorum_anti_entropy::recovery::RecoveryQuorums;
+use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_ring::contract::{ConsistencyLevel, majority};
 
 /// A keyspace's contract: `n` replicas, `r` consulted by a read, `w` storing an acknowledged write.
 /// Can also be the joint contract of two.
@@ -149,7 +149,7 @@ impl QuorumOverride {
 impl Quorum {
     /// The default contract: favors availability, with two guaranteed copies.
     #[cfg(test)]
-    pub const DEFAULT: Quorum =
+    pub(crate) const DEFAULT: Quorum =
         Quorum { n: 3, r: 1, w: 2, w_min: 2, guarantee: None, scales: false };
 
     /// The consistency level that this contract provides.
@@ -173,14 +173,14 @@ impl Quorum {
     /// Marks this as a majority contract, which also requires only a majority of a shorter replica
     /// list. Such lists exist while members join or leave.
     #[must_use]
-    pub fn scaling(self) -> Quorum {
+    pub(crate) fn scaling(self) -> Quorum {
         // Up to N=3 a majority of a shorter list is all of it.
         Quorum { scales: self.n > 3, ..self }
     }
 
     /// The same numbers at level `eventual`, for a region that has only some of a key's replicas.
     #[must_use]
-    pub fn without_guarantee(self) -> Quorum {
+    pub(crate) fn without_guarantee(self) -> Quorum {
         Quorum { guarantee: None, ..self }
     }
 
@@ -218,7 +218,7 @@ impl Quorum {
 
     /// Packs the contract into a `u64`, so that it can be updated atomically
     /// ([`Quorum::from_bits`]).
-    pub fn to_bits(self) -> u64 {
+    pub(crate) fn to_bits(self) -> u64 {
         let (level, r_min, r_max) = match self.guarantee {
             None => (0, 0, 0),
             Some(ReadGuarantee { r_min, r_max, is_exclusive }) => {

@@ -43,7 +43,7 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 /// The version of an operation's state: the number of times it has grown.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

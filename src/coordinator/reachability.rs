@@ -13,7 +13,7 @@
 
 use std::fmt;
 
-use crate::membership::peer_state::PeerStatus;
+use kvorum_membership::peer_state::PeerStatus;
 
 /// This node's view of a replica. Failure detection and its hysteresis happen elsewhere.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,7 +88,7 @@ impl Reachability {
 }
 
 /// The index of the replica that coordinates, if any can. `reachabilities` is in preference order.
-pub fn pick_coordinator(reachabilities: &[Reachability]) -> Option<usize> {
+pub(crate) fn pick_coordinator(reachabilities: &[Reachability]) -> Option<usize> {
     let preferred = reachabilities
         .iter()
         .position(|reach| matches!(reach, Reachability::Up | Reachability::Reconnecting));
@@ -119,7 +119,7 @@ impl std::error::Error for NoQuorum {}
 
 /// Checks that `available` quorum-eligible replicas (including the coordinator) suffice for a
 /// request that requires `required` (see
-/// [`EffectiveQuorum::read_required`](crate::coordinator::quorum::EffectiveQuorum::read_required)).
+/// [`EffectiveQuorum::read_required`](crate::quorum::EffectiveQuorum::read_required)).
 pub const fn check_quorum(available: u8, required: u8) -> Result<(), NoQuorum> {
     if available < required { Err(NoQuorum { available, required }) } else { Ok(()) }
 }

@@ -20,7 +20,7 @@
 //! command when the state grows. [`quorum_round`](super::quorum_round) states what strict keyspaces
 //! require of digests and of the visible value.
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::quorum::EffectiveQuorum;
 use super::quorum_round::{
@@ -68,7 +68,7 @@ impl QuorumRead {
     }
 
     /// The command was rerun on a newer state.
-    pub fn on_grown(&mut self) {
+    pub(crate) fn on_grown(&mut self) {
         self.round.bump_revision();
     }
 
@@ -80,7 +80,7 @@ impl QuorumRead {
 
     /// `from` sent its entry, which was merged. `behind`: it lacks part of the
     /// operation's state.
-    pub fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut RoundEffects) {
+    pub(crate) fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut RoundEffects) {
         self.round.on_entry(from, behind);
         self.advance(out);
     }
@@ -92,7 +92,7 @@ impl QuorumRead {
     }
 
     /// `from` is recovering and not quorum-eligible.
-    pub fn on_rejected(&mut self, from: NodeId, out: &mut RoundEffects) {
+    pub(crate) fn on_rejected(&mut self, from: NodeId, out: &mut RoundEffects) {
         self.on_disconnected(from, out);
     }
 

@@ -7,8 +7,8 @@
 
 use std::sync::OnceLock;
 
-use crate::base::id::MemberIndex;
-use crate::base::time::MonotonicMs;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::time::MonotonicMs;
 
 /// The state that the reads of one race share.
 #[derive(Debug)]

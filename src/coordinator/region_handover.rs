@@ -27,8 +27,8 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
 
 use super::region_report::RegionRole::{Claiming, Idle, Preempting, Serving, Sharing};
 use super::region_report::{RegionReport, RegionRole, VnodeStanding};

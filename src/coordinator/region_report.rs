@@ -10,8 +10,8 @@
 //!  reply     | 4 | id u64 | position u64 |
 //! ```
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// A node's part in deciding which region coordinates a vnode. The value is its code on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

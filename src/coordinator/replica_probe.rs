@@ -5,13 +5,13 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::quorum_round::{Effect, RoundEffects};
 
 /// The state of one replica probe.
 #[derive(Debug)]
-pub struct ReplicaProbe {
+pub(crate) struct ReplicaProbe {
     /// Replicas that have not responded.
     waiting: SmallVec<[NodeId; 8]>,
     matching: SmallVec<[NodeId; 8]>,
@@ -20,7 +20,7 @@ pub struct ReplicaProbe {
 
 impl ReplicaProbe {
     /// Sends a check to `others`. If there are none, the probe finishes at once.
-    pub fn start(others: &[NodeId], out: &mut RoundEffects) -> ReplicaProbe {
+    pub(crate) fn start(others: &[NodeId], out: &mut RoundEffects) -> ReplicaProbe {
         out.extend(others.iter().map(|&to| Effect::Check { to }));
         let mut probe = ReplicaProbe {
             waiting: others.iter().copied().collect(),
@@ -32,7 +32,7 @@ impl ReplicaProbe {
     }
 
     /// The entry of `from` matches.
-    pub fn on_same(&mut self, from: NodeId, out: &mut RoundEffects) {
+    pub(crate) fn on_same(&mut self, from: NodeId, out: &mut RoundEffects) {
         if self.waiting.contains(&from) {
             self.matching.push(from);
         }
@@ -40,13 +40,13 @@ impl ReplicaProbe {
     }
 
     /// `from` has a different entry, is not quorum-eligible, or will not respond.
-    pub fn on_mismatch(&mut self, from: NodeId, out: &mut RoundEffects) {
+    pub(crate) fn on_mismatch(&mut self, from: NodeId, out: &mut RoundEffects) {
         self.waiting.retain(|waiting| *waiting != from);
         self.finish_if_all_answered(out);
     }
 
     /// The probe has timed out.
-    pub fn on_deadline(&mut self, out: &mut RoundEffects) {
+    pub(crate) fn on_deadline(&mut self, out: &mut RoundEffects) {
         self.waiting.clear();
         self.finish_if_all_answered(out);
     }
@@ -59,12 +59,12 @@ impl ReplicaProbe {
     }
 
     /// The matching replicas, in the order of their responses.
-    pub fn matching(&self) -> &[NodeId] {
+    pub(crate) fn matching(&self) -> &[NodeId] {
         &self.matching
     }
 
     /// Whether the probe has replied.
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.done
     }
 }

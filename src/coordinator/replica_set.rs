@@ -10,11 +10,11 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::ring::region::Home;
-use crate::ring::slot::vnode_capacity;
-use crate::ring::topology::main_ring::is_same_set;
-use crate::ring::topology::{MigrationStage, Placement, Topology};
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_ring::region::Home;
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_ring::topology::main_ring::is_same_set;
+use kvorum_ring::topology::{MigrationStage, Placement, Topology};
 
 /// The member indexes of one vnode's replicas, in preference order.
 pub type ReplicaList = SmallVec<[MemberIndex; 8]>;

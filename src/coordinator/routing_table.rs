@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, O
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::ring::layout::Layout;
-use crate::ring::slot::vnode_capacity;
-use crate::ring::topology::{MEMBERS_MAX, MigrationStage, Topology};
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_ring::layout::Layout;
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_ring::topology::{MEMBERS_MAX, MigrationStage, Topology};
 
 use super::append_only_table::AppendOnlyTable;
 use super::member_index::MemberIndexTable;
@@ -450,7 +450,7 @@ impl RoutingTable {
 
     /// The fallback replica that coordinates a blind write when no replica of the vnode is
     /// quorum-eligible. If all are full of hints, one that will reject the write.
-    pub fn fallback_coordinator(&self, vnode: VnodeId) -> Option<MemberIndex> {
+    pub(crate) fn fallback_coordinator(&self, vnode: VnodeId) -> Option<MemberIndex> {
         let fallbacks = self.fallbacks.read();
         let mut there = fallbacks[vnode.index()]
             .iter()
@@ -565,7 +565,7 @@ impl RoutingTable {
     }
 
     /// The nodes of the other list that must store a read's result while the vnode is moving.
-    pub fn joint_read_quorum(&self, vnode: VnodeId, quorum: Quorum) -> JointQuorum {
+    pub(crate) fn joint_read_quorum(&self, vnode: VnodeId, quorum: Quorum) -> JointQuorum {
         let replica_set = self.replica_set(vnode);
         if replica_set.joint == 0 {
             return JointQuorum::default();
@@ -801,9 +801,9 @@ impl RoutingTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
-    use crate::ring::topology::Placement;
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::member::Member;
+    use kvorum_ring::topology::Placement;
 
     #[test]
     fn majority_of_a_short_list_needs_a_majority_of_the_longer_one() {

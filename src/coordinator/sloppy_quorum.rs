@@ -17,7 +17,7 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::quorum::EffectiveQuorum;
 use super::quorum_round::JointQuorum;
@@ -102,7 +102,7 @@ pub fn pick_fallbacks(
 
 /// Raises a read's R by `extra`, the number of fallbacks that writes currently need, so that it
 /// does not miss a write that was just acknowledged. R=1 stays 1.
-pub const fn widen_read(mut quorum: EffectiveQuorum, extra: u8) -> EffectiveQuorum {
+pub(crate) const fn widen_read(mut quorum: EffectiveQuorum, extra: u8) -> EffectiveQuorum {
     if quorum.r > 1 && !quorum.strict {
         quorum.r = if quorum.r + extra < quorum.n { quorum.r + extra } else { quorum.n };
     }
@@ -114,8 +114,8 @@ mod tests {
     use std::collections::HashSet;
 
     use super::*;
-    use crate::coordinator::quorum::{Quorum, QuorumOverride};
-    use crate::coordinator::tally::{AckTally, TallyOutcome};
+    use crate::quorum::{Quorum, QuorumOverride};
+    use crate::tally::{AckTally, TallyOutcome};
 
     const REACHABILITIES: [Reachability; 3] =
         [Reachability::Up, Reachability::Down, Reachability::Recovering];

@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::quorum_round::{Revision, RoundEffects};
 use super::read::QuorumRead;

@@ -56,7 +56,7 @@ impl AckTally {
     /// A joint quorum over the two replica lists of a moving vnode: `needed` of the positions in
     /// `serving_mask`, and `joint_needed` of those in `joint_mask`. The sets may overlap. At least
     /// one count must be positive.
-    pub const fn joint(
+    pub(crate) const fn joint(
         candidates: u16,
         (serving_mask, needed): (u16, u8),
         (joint_mask, joint_needed): (u16, u8),

@@ -28,7 +28,7 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::quorum::EffectiveQuorum;
 use super::quorum_round::{
@@ -101,7 +101,7 @@ impl QuorumWrite {
 
     /// The command runs while its vnode is moving: `needed` of `others` must store the mutation
     /// too.
-    pub fn joint_quorum(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
+    pub(crate) fn joint_quorum(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
         self.joint_quorum = (others, needed);
     }
 
@@ -129,18 +129,18 @@ impl QuorumWrite {
 
     /// Whether the command has not run yet. Afterwards the operation's state is fixed to the one
     /// that it ran on.
-    pub fn is_preparing(&self) -> bool {
+    pub(crate) fn is_preparing(&self) -> bool {
         self.phase == WritePhase::Preparing
     }
 
     /// The operation's state has changed.
-    pub fn on_grown(&mut self) {
+    pub(crate) fn on_grown(&mut self) {
         self.round.bump_revision();
     }
 
     /// `from` sent its entry, which was merged. `behind`: it lacks part of the
     /// operation's state.
-    pub fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut RoundEffects) {
+    pub(crate) fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut RoundEffects) {
         self.round.on_entry(from, behind);
         self.advance(out);
     }
@@ -184,7 +184,7 @@ impl QuorumWrite {
     }
 
     /// `from` is recovering and not quorum-eligible.
-    pub fn on_rejected(&mut self, from: NodeId, out: &mut RoundEffects) {
+    pub(crate) fn on_rejected(&mut self, from: NodeId, out: &mut RoundEffects) {
         self.on_disconnected(from, out);
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::ring::member::{DEFAULT_REGION, DEFAULT_ZONE, Member};
+use kvorum_base::id::NodeId;
+use kvorum_ring::member::{DEFAULT_REGION, DEFAULT_ZONE, Member};
 
 use super::facts::{ClusterFacts, GroupFacts, KeyspaceFacts, MemberFacts, Presence};
 use super::health_report::{GroupReport, VoterState};

@@ -2,36 +2,36 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::membership::usage::MemberUsage;
-use crate::ring::member::{Address, Member};
-use crate::ring::topology::groups::GroupId;
+use kvorum_base::id::NodeId;
+use kvorum_membership::usage::MemberUsage;
+use kvorum_ring::member::{Address, Member};
+use kvorum_ring::topology::groups::GroupId;
 
 use super::health_report::HealthReport;
 
 /// Everything that the diagnosis looks at.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterFacts {
+pub struct ClusterFacts {
     /// The asked node.
-    pub(crate) me: NodeId,
+    pub me: NodeId,
     /// Why it is not ready, if that also keeps it from its peers: it is loading, was removed, has
     /// met none of them, or has conflicting settings.
-    pub(crate) isolation: Option<String>,
-    pub(crate) members: Vec<MemberFacts>,
+    pub isolation: Option<String>,
+    pub members: Vec<MemberFacts>,
     /// The voters of the metadata group; empty while they are not known.
-    pub(crate) voters: BTreeSet<NodeId>,
+    pub voters: BTreeSet<NodeId>,
     /// The default keyspace's N, as configured.
-    pub(crate) replication_factor: usize,
-    pub(crate) regions: Vec<RegionFacts>,
-    pub(crate) keyspaces: Vec<KeyspaceFacts>,
+    pub replication_factor: usize,
+    pub regions: Vec<RegionFacts>,
+    pub keyspaces: Vec<KeyspaceFacts>,
     /// The `linear` groups of which the asked node knows no leader.
-    pub(crate) leaderless_groups: Vec<GroupFacts>,
-    pub(crate) change: Option<ChangeFacts>,
+    pub leaderless_groups: Vec<GroupFacts>,
+    pub change: Option<ChangeFacts>,
 }
 
 /// How the asked node sees a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Presence {
+pub enum Presence {
     Serving,
     /// Linked, but not quorum-eligible.
     CatchingUp,
@@ -42,19 +42,19 @@ pub(crate) enum Presence {
 
 /// One member.
 #[derive(Clone, Debug)]
-pub(crate) struct MemberFacts {
-    pub(crate) member: Member,
+pub struct MemberFacts {
+    pub member: Member,
     /// Where clients reach it.
-    pub(crate) address: Address,
-    pub(crate) presence: Presence,
-    pub(crate) is_disk_stalled: bool,
-    pub(crate) is_log_failing: bool,
-    pub(crate) is_clock_skewed: bool,
+    pub address: Address,
+    pub presence: Presence,
+    pub is_disk_stalled: bool,
+    pub is_log_failing: bool,
+    pub is_clock_skewed: bool,
     /// The age of the oldest write that it has not acknowledged.
-    pub(crate) lag_ms: u64,
-    pub(crate) usage: MemberUsage,
+    pub lag_ms: u64,
+    pub usage: MemberUsage,
     /// `None` if it has not answered in time, or runs an earlier release.
-    pub(crate) report: Option<HealthReport>,
+    pub report: Option<HealthReport>,
 }
 
 impl MemberFacts {
@@ -69,41 +69,41 @@ impl MemberFacts {
 
 /// One region, which may have no member.
 #[derive(Clone, Debug)]
-pub(crate) struct RegionFacts {
-    pub(crate) name: String,
+pub struct RegionFacts {
+    pub name: String,
     /// The age of its oldest write that no other region has.
-    pub(crate) lag_ms: u64,
+    pub lag_ms: u64,
 }
 
 /// One keyspace.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct KeyspaceFacts {
+pub struct KeyspaceFacts {
     /// Empty for the default keyspace.
-    pub(crate) prefix: Vec<u8>,
+    pub prefix: Vec<u8>,
     /// The number of vnodes in its ring.
-    pub(crate) vnodes: u16,
+    pub vnodes: u16,
     /// How many of them have no reachable coordinator or leader.
-    pub(crate) uncoordinated: u16,
+    pub uncoordinated: u16,
     /// The replicas of any of them. Empty if no member is left in the keyspace's `REGIONS`.
-    pub(crate) replicas: BTreeSet<NodeId>,
-    pub(crate) home: Option<String>,
+    pub replicas: BTreeSet<NodeId>,
+    pub home: Option<String>,
 }
 
 /// A `linear` group without a leader.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupFacts {
-    pub(crate) id: GroupId,
-    pub(crate) prefix: Vec<u8>,
+pub struct GroupFacts {
+    pub id: GroupId,
+    pub prefix: Vec<u8>,
     /// The replicas that the topology gives it. Its voters may be others.
-    pub(crate) planned: BTreeSet<NodeId>,
+    pub planned: BTreeSet<NodeId>,
 }
 
 /// The running change of members.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ChangeFacts {
-    pub(crate) joining: BTreeSet<NodeId>,
-    pub(crate) leaving: BTreeSet<NodeId>,
-    pub(crate) leaving_regions: BTreeSet<String>,
+pub struct ChangeFacts {
+    pub joining: BTreeSet<NodeId>,
+    pub leaving: BTreeSet<NodeId>,
+    pub leaving_regions: BTreeSet<String>,
 }
 
 impl ClusterFacts {

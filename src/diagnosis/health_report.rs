@@ -14,63 +14,63 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::topology::groups::GroupId;
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::topology::groups::GroupId;
 
 /// A member's report about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct HealthReport {
+pub struct HealthReport {
     /// Why it is not ready, phrased to follow "it …".
-    pub(crate) unready: Option<String>,
+    pub unready: Option<String>,
     /// The members that may hold writes or metadata that it has lost.
-    pub(crate) awaited: BTreeSet<NodeId>,
+    pub awaited: BTreeSet<NodeId>,
     /// Vnodes that have lost records which no replica can restore.
-    pub(crate) damaged_vnodes: u64,
+    pub damaged_vnodes: u64,
     /// Requests across shards that are in doubt in the shards that it leads.
-    pub(crate) in_doubt: u64,
+    pub in_doubt: u64,
     /// The settings of these names; 0 for no limit.
-    pub(crate) maxmemory: u64,
-    pub(crate) maxdisk: u64,
-    pub(crate) are_hints_nearly_full: bool,
+    pub maxmemory: u64,
+    pub maxdisk: u64,
+    pub are_hints_nearly_full: bool,
     /// Its overdue tombstones, phrased to follow its name.
-    pub(crate) tombstones: Option<String>,
+    pub tombstones: Option<String>,
     /// Whole days for which its TLS certificate is still valid.
-    pub(crate) certificate_days: Option<u32>,
+    pub certificate_days: Option<u32>,
     /// Why one of its logs is not writable.
-    pub(crate) log_error: Option<String>,
-    pub(crate) rejections: Vec<KeyspaceRejection>,
+    pub log_error: Option<String>,
+    pub rejections: Vec<KeyspaceRejection>,
     /// Its part in the groups of which it knows no leader.
-    pub(crate) leaderless_groups: Vec<GroupReport>,
+    pub leaderless_groups: Vec<GroupReport>,
     /// The commands that finish the unfinished restores, if it coordinates their marker. Clients
     /// can write that key.
-    pub(crate) restores: Vec<String>,
+    pub restores: Vec<String>,
     /// The database and the name of each key that those have written only in part.
-    pub(crate) incomplete_keys: Vec<(u64, Vec<u8>)>,
+    pub incomplete_keys: Vec<(u64, Vec<u8>)>,
     /// The databases that have their marker.
-    pub(crate) marked_databases: BTreeSet<u64>,
+    pub marked_databases: BTreeSet<u64>,
     /// Whether it coordinates the marker of an import that has not cut over.
-    pub(crate) is_following: bool,
+    pub is_following: bool,
     /// The unreachable members that may have the rest of its interrupted repair.
-    pub(crate) awaited_for_repair: BTreeSet<NodeId>,
+    pub awaited_for_repair: BTreeSet<NodeId>,
     /// Whether it may have a part of a transaction until its repair is done.
-    pub(crate) may_have_parts: bool,
+    pub may_have_parts: bool,
     /// Whether it is a replica of a Raft group in which it does not vote yet.
-    pub(crate) cannot_vote: bool,
+    pub cannot_vote: bool,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct KeyspaceRejection {
-    pub(crate) prefix: Vec<u8>,
-    pub(crate) cause: RejectionCause,
-    pub(crate) includes_reads: bool,
-    pub(crate) vnodes: u16,
+pub struct KeyspaceRejection {
+    pub prefix: Vec<u8>,
+    pub cause: RejectionCause,
+    pub includes_reads: bool,
+    pub vnodes: u16,
 }
 
 /// Why a coordinator rejects requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum RejectionCause {
+pub enum RejectionCause {
     TooFewReplicas,
     Maxmemory,
     Maxdisk,
@@ -80,16 +80,16 @@ pub(crate) enum RejectionCause {
 
 /// A member's part in a `linear` group.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct GroupReport {
-    pub(crate) id: GroupId,
-    pub(crate) state: VoterState,
+pub struct GroupReport {
+    pub id: GroupId,
+    pub state: VoterState,
     /// The voters according to its log; empty if it has none.
-    pub(crate) voters: BTreeSet<NodeId>,
+    pub voters: BTreeSet<NodeId>,
 }
 
 /// Whether a replica can take part in an election.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum VoterState {
+pub enum VoterState {
     Ready,
     Loading,
     /// It has no log, or may have lost a part of it.
@@ -97,7 +97,7 @@ pub(crate) enum VoterState {
 }
 
 impl HealthReport {
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_text(self.unready.as_deref(), &mut out);
         put_nodes(&self.awaited, &mut out);
@@ -139,7 +139,7 @@ impl HealthReport {
 
     /// # Errors
     /// The input is malformed.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<HealthReport, WireError> {
+    pub fn decode(bytes: &[u8]) -> Result<HealthReport, WireError> {
         let at = &mut Cursor::new(bytes);
         Ok(HealthReport {
             unready: decode_text(at)?,

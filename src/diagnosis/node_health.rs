@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::restore_marker::{FOLLOW_COMMAND, IMPORT_COMMAND, RESTORE_MARKER};
-use crate::base::size::format_bytes;
-use crate::membership::usage::{ResourceUsage, fullest};
+use kvorum_base::restore_marker::{FOLLOW_COMMAND, IMPORT_COMMAND, RESTORE_MARKER};
+use kvorum_base::size::format_bytes;
+use kvorum_membership::usage::{ResourceUsage, fullest};
 
 use super::availability::outages_without;
 use super::facts::{ClusterFacts, MemberFacts, Presence};

@@ -1,10 +1,10 @@
 //! The output of the diagnosis: a problem, and its form in the reply to `KV.DIAGNOSE`.
 
-use crate::resp::value::RespValue;
+use kvorum_resp::value::RespValue;
 
 /// How bad a problem is, worst first. The alert rules have the same names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Severity {
+pub enum Severity {
     /// Requests fail, data is missing, or the members cannot be changed.
     Critical,
     /// Everything serves, with less redundancy or room than it should have.
@@ -15,7 +15,7 @@ pub(crate) enum Severity {
 
 /// What a problem is about, causes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum ProblemKind {
+pub enum ProblemKind {
     RegionDown,
     VotersLost,
     AwaitedMember,
@@ -45,34 +45,34 @@ pub(crate) enum ProblemKind {
 
 /// One thing that an operator can do.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Step {
-    pub(crate) text: String,
+pub struct Step {
+    pub text: String,
     /// Shell commands, in order. Words in capitals, such as `FILE`, are for the operator to fill in.
-    pub(crate) commands: Vec<String>,
+    pub commands: Vec<String>,
 }
 
 /// What a keyspace does not serve.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct KeyspaceOutage {
-    pub(crate) prefix: Vec<u8>,
+pub struct KeyspaceOutage {
+    pub prefix: Vec<u8>,
     /// Whether reads fail as well as writes.
-    pub(crate) includes_reads: bool,
+    pub includes_reads: bool,
     /// Whether some of its keys are not affected.
     pub(crate) is_partial: bool,
 }
 
 /// One problem of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Problem {
-    pub(crate) kind: ProblemKind,
-    pub(crate) severity: Severity,
+pub struct Problem {
+    pub kind: ProblemKind,
+    pub severity: Severity,
     /// What is wrong, in a sentence.
-    pub(crate) summary: String,
+    pub summary: String,
     /// What follows from it, in sentences.
-    pub(crate) effects: Vec<String>,
-    pub(crate) outages: Vec<KeyspaceOutage>,
+    pub effects: Vec<String>,
+    pub outages: Vec<KeyspaceOutage>,
     /// Alternatives, the least harmful first.
-    pub(crate) steps: Vec<Step>,
+    pub steps: Vec<Step>,
 }
 
 impl Severity {
@@ -87,7 +87,7 @@ impl Severity {
 
 impl ProblemKind {
     /// Its name, which programs may match.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             ProblemKind::RegionDown => "region-down",
             ProblemKind::VotersLost => "voters-lost",
@@ -155,7 +155,7 @@ impl Problem {
     }
 
     /// Its entry in the reply to `KV.DIAGNOSE`.
-    pub(crate) fn to_resp(&self) -> RespValue {
+    pub fn to_resp(&self) -> RespValue {
         let flag = |truth: bool| RespValue::Integer(truth.into());
         let outages = self.outages.iter().map(|outage| {
             map([

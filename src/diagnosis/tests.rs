@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::membership::usage::{MemberUsage, ResourceUsage};
-use crate::ring::member::Member;
-use crate::ring::topology::groups::GroupId;
+use kvorum_base::id::NodeId;
+use kvorum_membership::usage::{MemberUsage, ResourceUsage};
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::groups::GroupId;
 
 use super::diagnose;
 use super::facts::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 /// `n1 n2 n3`, as commands take them.
 pub(super) fn names(nodes: &BTreeSet<NodeId>) -> String {
@@ -15,7 +15,7 @@ pub(super) fn subject(nodes: &BTreeSet<NodeId>, singular: &str, plural: &str) ->
 }
 
 /// `keyspace "cart:"`, or `the default keyspace`.
-pub(crate) fn keyspace_name(prefix: &[u8]) -> String {
+pub fn keyspace_name(prefix: &[u8]) -> String {
     match prefix {
         [] => "the default keyspace".to_owned(),
         prefix => format!("keyspace \"{}\"", prefix.escape_ascii()),
@@ -29,7 +29,7 @@ fn is_plain(byte: u8) -> bool {
 
 /// Quotes `word` so that a shell passes exactly these bytes. Only one that is not printable ASCII
 /// needs the `$'…'` of bash and zsh.
-pub(crate) fn shell_word(word: &[u8]) -> String {
+pub fn shell_word(word: &[u8]) -> String {
     let text = String::from_utf8_lossy(word);
     if !word.is_empty() && word.iter().copied().all(is_plain) {
         text.into_owned()

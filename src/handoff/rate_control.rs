@@ -32,7 +32,7 @@
 //! maximum rate times that interval, plus one burst. Sending more than the allowance creates a
 //! deficit: a single large entry is sent whole, and followed by a longer pause.
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
 /// Time between two rate changes, long enough for the earlier sends to be acknowledged.
 const ROUND_MS: u64 = 100;
@@ -41,16 +41,16 @@ const ROUND_MS: u64 = 100;
 const BURST_MS: u64 = 2;
 
 /// The minimum amount sent at a time: a few dozen small entries.
-pub const SEND_QUANTUM: usize = 16 << 10;
+pub(crate) const SEND_QUANTUM: usize = 16 << 10;
 
 /// The minimum burst size: two quanta, so that a sender that wakes a little late loses nothing.
-pub const BURST_MIN: usize = 2 * SEND_QUANTUM;
+pub(crate) const BURST_MIN: usize = 2 * SEND_QUANTUM;
 
 /// A quantum in tokens.
 const QUANTUM_TOKENS: i64 = SEND_QUANTUM as i64 * 1_000;
 
 /// The cost of an entry in addition to its bytes.
-pub const ENTRY_COST: usize = 256;
+pub(crate) const ENTRY_COST: usize = 256;
 
 /// How much longer than the base latency data may be in flight at full rate, in microseconds. A WAL
 /// sync takes time.

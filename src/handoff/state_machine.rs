@@ -29,10 +29,10 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::Digest;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::limits::REPLICAS_MAX;
-use crate::base::time::{Hlc, MonotonicMs};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_base::time::{Hlc, MonotonicMs};
 
 use super::rate_control;
 

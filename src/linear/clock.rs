@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::raft::config::RaftConfig;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_raft::config::RaftConfig;
 
 use super::rules::{Rule, Rules};
 

@@ -13,8 +13,8 @@
 
 use std::collections::VecDeque;
 
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::raft::log::{LogIndex, RaftLog, Term};
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_raft::log::{LogIndex, RaftLog, Term};
 
 /// The circumstances under which a batch of commands ran.
 #[derive(Clone, Copy, Debug)]

@@ -16,11 +16,11 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
-use crate::raft::message::{decode_log_id, decode_members, decode_number, put_log_id, put_members};
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
+use kvorum_raft::message::{decode_log_id, decode_members, decode_number, put_log_id, put_members};
 
 use super::rules::{Rule, Rules};
 
@@ -242,7 +242,7 @@ impl SealTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::NodeId;
+    use kvorum_base::id::NodeId;
 
     #[test]
     fn seal_has_a_fixed_encoding() {

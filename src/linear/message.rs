@@ -6,12 +6,12 @@
 
 use std::num::NonZeroU64;
 
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::message as raft;
-use crate::raft::message::{decode_log_id, decode_members, decode_number, put_log_id, put_members};
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{LogId, LogIndex, Term};
+use kvorum_raft::message as raft;
+use kvorum_raft::message::{decode_log_id, decode_members, decode_number, put_log_id, put_members};
 
 /// A message.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -185,7 +185,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::NodeId;
+    use kvorum_base::id::NodeId;
 
     #[test]
     fn messages_round_trip() {

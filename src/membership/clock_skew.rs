@@ -16,8 +16,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::id::NodeId;
-use crate::base::time::{MonotonicMs, UnixMs};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{MonotonicMs, UnixMs};
 
 /// Thresholds of clock skew detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,7 +63,13 @@ impl ClockSkewDetector {
     }
 
     /// A heartbeat of `peer`, sent at `theirs` by its clock, arrived at `mine` by this node's.
-    pub fn on_heartbeat(&mut self, peer: NodeId, theirs: UnixMs, mine: UnixMs, now: MonotonicMs) {
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        peer: NodeId,
+        theirs: UnixMs,
+        mine: UnixMs,
+        now: MonotonicMs,
+    ) {
         let offsets_of_peer = self.peers.entry(peer).or_default();
         if offsets_of_peer.samples.len() >= self.options.window.max(1) {
             offsets_of_peer.samples.pop_front();
@@ -78,7 +84,7 @@ impl ClockSkewDetector {
     }
 
     /// How far the clock of `peer` is ahead of this node's, in milliseconds.
-    pub fn offset_ms(&self, peer: NodeId) -> Option<i64> {
+    pub(crate) fn offset_ms(&self, peer: NodeId) -> Option<i64> {
         self.peers
             .get(&peer)
             .and_then(|offsets_of_peer| offsets_of_peer.samples.iter().max().copied())

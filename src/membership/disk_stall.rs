@@ -34,17 +34,19 @@ const STAY_DOWN_RATIO: u64 = 2;
 
 /// The ages of the oldest running disk calls; 0 if there is none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct DiskSample {
+pub struct DiskSample {
     /// Of any call but a sync.
     pub access_ms: u64,
+    /// Of a sync.
     pub sync_ms: u64,
 }
 
 /// How well a set of peers can serve without this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum PeerCover {
+pub enum PeerCover {
     /// The set is empty.
     None,
+    /// It lacks the quorum of some vnode.
     Partial,
     /// It has a quorum of every vnode of this node.
     Full,
@@ -52,19 +54,20 @@ pub(crate) enum PeerCover {
 
 /// What follows from the samples so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct DiskVerdict {
+pub struct DiskVerdict {
     /// The duration of the running or the last slow call; 0 for a healthy disk.
     pub wait_ms: u64,
     /// A call was overdue, and the disk has not been healthy since.
     pub is_stalled: bool,
     /// A call has been running for twice the timeout.
     pub is_hung: bool,
+    /// Whether the node has to leave its roles to others.
     pub must_step_down: bool,
 }
 
 /// The state machine. Its times are those of the samples' clock.
 #[derive(Debug, Default)]
-pub(crate) struct StallDetector {
+pub struct StallDetector {
     verdict: DiskVerdict,
     /// The oldest call's age in the previous sample.
     last_age_ms: u64,
@@ -78,7 +81,7 @@ pub(crate) struct StallDetector {
 impl StallDetector {
     /// Takes a sample. A `timeout_ms` of 0 switches detection off. `cover` judges the live peers
     /// whose `wait_ms` is at most its argument.
-    pub(crate) fn on_sample(
+    pub fn on_sample(
         &mut self,
         now_ms: u64,
         timeout_ms: u64,

@@ -23,9 +23,9 @@
 //! that it is alive elsewhere. A pause of this node is not counted against any member. The size of
 //! a message and the number of messages per round are bounded.
 
-use crate::base::id::NodeId;
-use crate::base::rng::SplitMix64;
-use crate::base::time::{MonotonicMs, UnixMs};
+use kvorum_base::id::NodeId;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::{MonotonicMs, UnixMs};
 
 use super::clock_skew::{self, ClockSkewDetector};
 use super::heartbeat::{
@@ -139,7 +139,7 @@ pub enum Effect {
 
 /// This node's view of one member.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct GossipView {
+pub struct GossipView {
     /// Its state.
     pub state: MemberState,
     /// The suspicion level of the phi accrual detector.
@@ -311,7 +311,7 @@ impl Gossip {
     }
 
     /// Updates the member list, keeping the state of the remaining members.
-    pub(crate) fn set_members(&mut self, members: &[NodeId], now: MonotonicMs) {
+    pub fn set_members(&mut self, members: &[NodeId], now: MonotonicMs) {
         let mut nodes: Vec<NodeId> = members.iter().copied().filter(|&n| n != self.me).collect();
         nodes.sort_unstable();
         nodes.dedup();
@@ -333,7 +333,7 @@ impl Gossip {
     }
 
     /// Sets the members' regions, as numbers. This node's is 0.
-    pub(crate) fn set_regions(&mut self, region_of: impl Fn(NodeId) -> u8) {
+    pub fn set_regions(&mut self, region_of: impl Fn(NodeId) -> u8) {
         self.members.iter_mut().for_each(|member| member.region = region_of(member.node));
     }
 
@@ -395,7 +395,7 @@ impl Gossip {
     }
 
     /// The address of `node` refused a connection. Its process is gone if it is silent too.
-    pub(crate) fn on_refused(&mut self, node: NodeId, now: MonotonicMs, out: &mut Vec<Effect>) {
+    pub fn on_refused(&mut self, node: NodeId, now: MonotonicMs, out: &mut Vec<Effect>) {
         self.detect_pause(now, out);
         if let Some(at) = self.index_of(node) {
             self.members[at].refused = true;
@@ -404,7 +404,7 @@ impl Gossip {
     }
 
     /// A data link to `node` has come up.
-    pub(crate) fn on_reached(&mut self, node: NodeId) {
+    pub fn on_reached(&mut self, node: NodeId) {
         if let Some(at) = self.index_of(node) {
             let member = &mut self.members[at];
             member.refused = false;
@@ -413,7 +413,7 @@ impl Gossip {
     }
 
     /// Announces this node's shutdown to all members.
-    pub(crate) fn leave(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
+    pub fn leave(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
         self.version.counter += 1;
         self.is_leaving = true;
         let message = self.message(wall);
@@ -422,7 +422,7 @@ impl Gossip {
     }
 
     /// Sets whether the members are to treat this node as gone, although it runs.
-    pub(crate) fn set_stepped_down(&mut self, has_stepped_down: bool) {
+    pub fn set_stepped_down(&mut self, has_stepped_down: bool) {
         self.has_stepped_down = has_stepped_down;
     }
 
@@ -680,7 +680,7 @@ impl Gossip {
     }
 
     /// This node's own heartbeat version.
-    pub(crate) fn version(&self) -> HeartbeatVersion {
+    pub fn version(&self) -> HeartbeatVersion {
         self.version
     }
 
@@ -690,12 +690,12 @@ impl Gossip {
     }
 
     /// The skew detector of this node's clock.
-    pub(crate) fn clock(&self) -> &ClockSkewDetector {
+    pub fn clock(&self) -> &ClockSkewDetector {
         &self.clock
     }
 
     /// This node's view of a member; `None` for a non-member or this node.
-    pub(crate) fn view(&self, node: NodeId, now: MonotonicMs) -> Option<GossipView> {
+    pub fn view(&self, node: NodeId, now: MonotonicMs) -> Option<GossipView> {
         let member = &self.members[self.index_of(node)?];
         Some(GossipView {
             state: member.state,

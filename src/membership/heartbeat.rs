@@ -22,9 +22,9 @@
 //! Invariant: encoding round-trips, and no input makes decoding panic or allocate more than the
 //! limits below.
 
-use crate::base::id::NodeId;
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::usage::MemberUsage;
 
@@ -176,7 +176,7 @@ impl Message {
     ///
     /// # Errors
     /// The bytes are not a valid heartbeat.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Message, WireError> {
+    pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
         let mut cursor = Cursor::new(bytes);
         let format = cursor.u8()?;
         if ![FORMAT, FORMAT_WITH_USAGE, FORMAT_WITH_REGION_LAG].contains(&format) {
@@ -250,7 +250,7 @@ pub use self::GossipReport as Own;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::usage::ResourceUsage;
+    use crate::usage::ResourceUsage;
     use proptest::prelude::*;
 
     fn message() -> impl Strategy<Value = Message> {

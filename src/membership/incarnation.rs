@@ -30,11 +30,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::id::{Actor, Boot, NodeId};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::{Actor, Boot, NodeId};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// How many nonces a data directory keeps. What a peer remembers from before those is not verified.
-pub const NONCES_MAX: usize = 256;
+pub(crate) const NONCES_MAX: usize = 256;
 
 /// One incarnation of a node, as its peers know it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -22,7 +22,7 @@
 //! sent them its fork. A node sends its fork ahead of any watermark. A link is used only between
 //! nodes with the same number of resets.
 
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// A fork is `the number of forks so far:16 │ random:32 │ minor forks since:16`, so a later one is
 /// greater.

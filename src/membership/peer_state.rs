@@ -24,7 +24,7 @@
 //! Invariant: a peer is `Up` only after it has reported itself eligible, on the current link or on
 //! the one whose reconnect timeout is still running.
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
 /// How long a disconnected peer is awaited, in milliseconds.
 pub const RECONNECT_TIMEOUT_MS: u64 = 3_000;

@@ -18,7 +18,7 @@
 
 use std::collections::VecDeque;
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
 /// Parameters of the detector.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -92,17 +92,17 @@ impl PhiAccrualDetector {
     }
 
     /// Does not count the last `ms` as silence, because this node was paused.
-    pub fn discount_pause(&mut self, ms: u64, now: MonotonicMs) {
+    pub(crate) fn discount_pause(&mut self, ms: u64, now: MonotonicMs) {
         self.heartbeat = MonotonicMs(self.heartbeat.0.saturating_add(ms)).min(now);
     }
 
     /// The time of the last heartbeat, shifted by discounted pauses.
-    pub fn last_heartbeat_at(&self) -> MonotonicMs {
+    pub(crate) fn last_heartbeat_at(&self) -> MonotonicMs {
         self.heartbeat
     }
 
     /// The expected heartbeat interval, in milliseconds.
-    pub fn expected_ms(&self) -> u64 {
+    pub(crate) fn expected_ms(&self) -> u64 {
         self.expected_ms
     }
 
@@ -112,12 +112,12 @@ impl PhiAccrualDetector {
     }
 
     /// The mean interval in milliseconds.
-    pub fn mean_ms(&self) -> f64 {
+    pub(crate) fn mean_ms(&self) -> f64 {
         self.sum as f64 / self.intervals.len() as f64
     }
 
     /// The standard deviation of the intervals in milliseconds, never below its minimum.
-    pub fn deviation_ms(&self) -> f64 {
+    pub(crate) fn deviation_ms(&self) -> f64 {
         let mean = self.mean_ms();
         let squares = self.sum_of_squares as f64 / self.intervals.len() as f64;
         let least = self.expected_ms as f64 * self.options.min_deviation_ratio;

@@ -19,12 +19,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::NodeId;
-use crate::base::time::{Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// How many points are kept for each member.
-pub const POINTS_MAX: usize = 32;
+pub(crate) const POINTS_MAX: usize = 32;
 
 /// The state of the directory on which a node has started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

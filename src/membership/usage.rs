@@ -1,6 +1,6 @@
 //! Memory and disk usage as each member reports it, and the fullest member (sans-I/O).
 
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// The usage of one resource, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -22,22 +22,24 @@ pub struct MemberUsage {
 }
 
 impl ResourceUsage {
-    pub(crate) fn is_exceeded(self) -> bool {
+    /// Whether the limit is exceeded.
+    pub fn is_exceeded(self) -> bool {
         self.limit > 0 && self.used > self.limit
     }
 
-    pub(crate) fn is_full(self) -> bool {
+    /// Whether the limit is reached.
+    pub fn is_full(self) -> bool {
         self.limit > 0 && self.used >= self.limit
     }
 
     /// The usage in percent. It can exceed 100 if the limit was lowered or is not enforced exactly.
-    pub(crate) fn percent(self) -> f64 {
+    pub fn percent(self) -> f64 {
         self.used as f64 * 100.0 / self.limit.max(1) as f64
     }
 }
 
 /// The member with the highest percentage among those with a known limit; the first one on a tie.
-pub(crate) fn fullest<Who>(
+pub fn fullest<Who>(
     parts: impl IntoIterator<Item = (Who, ResourceUsage)>,
 ) -> Option<(Who, ResourceUsage)> {
     let known = parts.into_iter().filter(|(_, part)| part.limit > 0);

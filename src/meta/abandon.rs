@@ -8,17 +8,17 @@
 //!
 //! The lost voters' last commits are unknown, so the new epoch jumps past any that they can have
 //! reached. If they return, they learn the new version and are no longer members
-//! ([`crate::ring::topology::Epoch`] only increases).
+//! ([`kvorum_ring::topology::Epoch`] only increases).
 //!
 //! A vnode keeps its surviving copies and gets new ones as in any other change. If no copy
 //! survives, its data is gone.
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::member::Member;
-use crate::ring::planner::Assignment;
-use crate::ring::topology::{MigrationStage, Placement};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_ring::member::Member;
+use kvorum_ring::planner::Assignment;
+use kvorum_ring::topology::{MigrationStage, Placement};
 
 use super::document::{RingState, TopologyChange, TopologyDocument};
 
@@ -115,9 +115,9 @@ impl TopologyDocument {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::change_plan::{TopologyOp, plan as change};
-    use crate::ring::contract::Contract;
-    use crate::ring::topology::{Epoch, Topology};
+    use crate::change_plan::{TopologyOp, plan as change};
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::topology::{Epoch, Topology};
 
     fn member(id: u16) -> Member {
         Member::new(NodeId(id), "h", id)

@@ -19,11 +19,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogId, Term};
-use crate::ring::topology::Epoch;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{LogId, Term};
+use kvorum_ring::topology::Epoch;
 
 /// A member's Raft position, exchanged during recovery from amnesia.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -167,7 +167,7 @@ impl AmnesiaGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::LogIndex;
+    use kvorum_raft::log::LogIndex;
 
     const LATER: MonotonicMs = MonotonicMs(100);
 

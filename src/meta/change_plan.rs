@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::limits::REPLICAS_MAX;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::layout::{Layout, decode_layout, encode_layout};
-use crate::ring::member::Member;
-use crate::ring::planner::Assignment;
-use crate::ring::region::RegionError;
-use crate::ring::topology::{
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::layout::{Layout, decode_layout, encode_layout};
+use kvorum_ring::member::Member;
+use kvorum_ring::planner::Assignment;
+use kvorum_ring::region::RegionError;
+use kvorum_ring::topology::{
     MEMBERS_MAX, Placement, Topology, decode_member, decode_text, encode_member,
 };
 
@@ -314,7 +314,7 @@ impl TopologyChange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::contract::Contract;
+    use kvorum_ring::contract::Contract;
 
     fn member(id: u16) -> Member {
         Member::new(NodeId(id), "h", id)

@@ -10,11 +10,11 @@
 //! its flags say. So no read or write has completed with a smaller quorum than vnode migration
 //! assumes.
 
-use crate::base::id::VnodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::contract::Contract;
-use crate::ring::keyspaces::{decode_contract, put_contract};
-use crate::ring::topology::Epoch;
+use kvorum_base::id::VnodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::contract::Contract;
+use kvorum_ring::keyspaces::{decode_contract, put_contract};
+use kvorum_ring::topology::Epoch;
 
 use super::document::TopologyDocument;
 use super::migration::{MigrationReport, MigrationReports, read_fence, sources_needed};
@@ -33,7 +33,7 @@ pub struct ContractReport {
     pub prefix_check: Option<PrefixCheck>,
 }
 
-/// Confirms that a member has completed a phase of a [prefix move](crate::ring::prefix_move).
+/// Confirms that a member has completed a phase of a [prefix move](kvorum_ring::prefix_move).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PrefixCheck {
     /// The epoch that started the phase.
@@ -103,7 +103,7 @@ impl TopologyDocument {
 
     /// How many of `replicas` must apply a placement before no read under the previous one can
     /// complete, for any key.
-    pub fn read_fence(&self, vnode: VnodeId, replicas: usize) -> usize {
+    pub(crate) fn read_fence(&self, vnode: VnodeId, replicas: usize) -> usize {
         self.contracts_on(vnode, replicas)
             .map(|contract| read_fence(contract, replicas))
             .max()
@@ -155,9 +155,9 @@ impl TopologyDocument {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::ring::member::Member;
-    use crate::ring::topology::Topology;
+    use kvorum_base::id::NodeId;
+    use kvorum_ring::member::Member;
+    use kvorum_ring::topology::Topology;
 
     fn contract(r: usize, w: usize) -> Contract {
         Contract::new(3, r, w).unwrap()

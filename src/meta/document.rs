@@ -13,18 +13,18 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::limits::REPLICAS_MAX;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::contract::Contract;
-use crate::ring::keyspaces::{decode_contract, put_contract};
-use crate::ring::layout::{Layout, decode_layout, encode_layout};
-use crate::ring::member::Member;
-use crate::ring::planner::Assignment;
-use crate::ring::prefix_move::MoveFailure;
-use crate::ring::region::Regions;
-use crate::ring::topology::main_ring::is_same_set;
-use crate::ring::topology::{
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::contract::Contract;
+use kvorum_ring::keyspaces::{decode_contract, put_contract};
+use kvorum_ring::layout::{Layout, decode_layout, encode_layout};
+use kvorum_ring::member::Member;
+use kvorum_ring::planner::Assignment;
+use kvorum_ring::prefix_move::MoveFailure;
+use kvorum_ring::region::Regions;
+use kvorum_ring::topology::main_ring::is_same_set;
+use kvorum_ring::topology::{
     Epoch, MEMBERS_MAX, Placement, Topology, TopologyError, decode_member, encode_member,
 };
 
@@ -90,7 +90,7 @@ impl RingState {
     }
 
     /// Whether all vnodes of the main ring have the same replica set.
-    pub fn is_on_one_set(&self, main_vnodes: u16) -> bool {
+    pub(crate) fn is_on_one_set(&self, main_vnodes: u16) -> bool {
         let main = &self.lists.lists[..main_vnodes.into()];
         main.iter().all(|list| is_same_set(list, &main[0]))
     }
@@ -289,7 +289,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::meta::change_plan::{TopologyOp, plan};
+    use crate::change_plan::{TopologyOp, plan};
 
     fn initial(members: u16) -> TopologyDocument {
         let members = (1..=members).map(|id| Member::new(NodeId(id), "h", id)).collect();

@@ -22,15 +22,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
-use crate::raft::message::{Message, RaftRpc};
-use crate::raft::state_machine::{Effect, Raft, RaftTiming};
-use crate::ring::keyspaces::KeyspaceError;
-use crate::ring::member::Member;
-use crate::ring::topology::{Epoch, MigrationStage, Topology};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
+use kvorum_raft::message::{Message, RaftRpc};
+use kvorum_raft::state_machine::{Effect, Raft, RaftTiming};
+use kvorum_ring::keyspaces::KeyspaceError;
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::{Epoch, MigrationStage, Topology};
 
 use super::abandon::EPOCH_JUMP;
 use super::amnesia::{AmnesiaGuard, GroupView, RecoveryStatus};

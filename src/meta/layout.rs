@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::ring::layout::Layout;
+use kvorum_base::id::NodeId;
+use kvorum_ring::layout::Layout;
 
 use super::change_plan::{PlanError, TopologyOp, plan};
 use super::document::{TopologyChange, TopologyDocument};
@@ -94,11 +94,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::VnodeId;
-    use crate::meta::migration::{MigrationReport, MigrationReports, next_step};
-    use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
-    use crate::ring::topology::Topology;
+    use crate::migration::{MigrationReport, MigrationReports, next_step};
+    use kvorum_base::id::VnodeId;
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::member::Member;
+    use kvorum_ring::topology::Topology;
 
     const VNODES: u16 = 8;
 

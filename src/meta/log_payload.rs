@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::document::TopologyDocument;
 use super::users::{UserDelta, UserDocument};

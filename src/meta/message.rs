@@ -20,16 +20,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::id::VnodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::raft::log::{LogId, LogIndex, RaftLog, Term};
-use crate::raft::message::{Message, decode_number};
-use crate::ring::contract::Contract;
-use crate::ring::keyspaces::{decode_contract, decode_policy, encode_policy, put_contract};
-use crate::ring::layout::{Layout, decode_layout, encode_layout};
-use crate::ring::region::ScopeOptions;
-use crate::ring::topology::Epoch;
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::id::VnodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_raft::log::{LogId, LogIndex, RaftLog, Term};
+use kvorum_raft::message::{Message, decode_number};
+use kvorum_ring::contract::Contract;
+use kvorum_ring::keyspaces::{decode_contract, decode_policy, encode_policy, put_contract};
+use kvorum_ring::layout::{Layout, decode_layout, encode_layout};
+use kvorum_ring::region::ScopeOptions;
+use kvorum_ring::topology::Epoch;
 
 use super::amnesia::RecoveryStatus;
 use super::change_plan::TopologyOp;
@@ -307,16 +307,16 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::raft::log::{EntryPayload, LogEntry, RaftSnapshot};
-    use crate::raft::message::RaftRpc;
+    use kvorum_base::id::NodeId;
+    use kvorum_raft::log::{EntryPayload, LogEntry, RaftSnapshot};
+    use kvorum_raft::message::RaftRpc;
 
     fn messages() -> Vec<MetaMessage> {
         let last = LogId { term: Term(3), index: LogIndex(7) };
         let entry = LogEntry { term: Term(4), payload: EntryPayload::Noop };
         let filled = BTreeSet::from([(VnodeId(3), Epoch(9)), (VnodeId(255), Epoch(300))]);
         let prefix_check =
-            Some(crate::meta::contract_change::PrefixCheck { since: Epoch(298), has_keys: true });
+            Some(crate::contract_change::PrefixCheck { since: Epoch(298), has_keys: true });
         let contracts = ContractReport {
             configured: vec![Contract::default()],
             synced_since: Epoch(299),

@@ -35,10 +35,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::contract::{ConsistencyLevel, Contract};
-use crate::ring::topology::main_ring::{is_same_set, sort_by_priority};
-use crate::ring::topology::{Epoch, MigrationStage, Placement};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_ring::contract::{ConsistencyLevel, Contract};
+use kvorum_ring::topology::main_ring::{is_same_set, sort_by_priority};
+use kvorum_ring::topology::{Epoch, MigrationStage, Placement};
 
 use super::contract_change::ContractReport;
 use super::document::{TopologyChange, TopologyDocument};
@@ -83,7 +83,7 @@ pub(super) struct MigrationPlanner<'a> {
 }
 
 /// The next version. `None` if there is nothing to do, or the reports do not allow a step yet.
-pub fn next_step(
+pub(crate) fn next_step(
     document: &TopologyDocument,
     reports: &MigrationReports,
     moving_max: usize,
@@ -95,7 +95,7 @@ pub fn next_step(
 
 /// How many of `replicas` must apply a placement before no write under the previous one can
 /// complete.
-pub fn write_fence(contract: Contract, replicas: usize) -> usize {
+pub(crate) fn write_fence(contract: Contract, replicas: usize) -> usize {
     let contract = contract.capped(replicas);
     contract.n() - contract.w() + 1
 }
@@ -103,13 +103,13 @@ pub fn write_fence(contract: Contract, replicas: usize) -> usize {
 /// How many of `replicas`, fenced in that way, a new replica must fetch from. It then misses
 /// neither a completed write, which W of them have, nor a value that a read returned, which may be
 /// an undecided write on N−R+1.
-pub fn sources_needed(contract: Contract, replicas: usize) -> usize {
+pub(crate) fn sources_needed(contract: Contract, replicas: usize) -> usize {
     write_fence(contract, replicas).max(contract.capped(replicas).r())
 }
 
 /// How many of `replicas` must apply a placement before no read under the previous one can
 /// complete. If the contract allows stale reads, the write fence is enough.
-pub fn read_fence(contract: Contract, replicas: usize) -> usize {
+pub(crate) fn read_fence(contract: Contract, replicas: usize) -> usize {
     let capped = contract.capped(replicas);
     match capped.level() {
         ConsistencyLevel::Eventual => write_fence(contract, replicas),

@@ -7,12 +7,12 @@
 //!  { a frame of `base::journal`: further entries } …
 //! ```
 
-use crate::base::id::NodeId;
-use crate::base::journal::{decode_frames, encode_frame};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::raft::log::{RaftLog, Term};
-use crate::raft::message::{decode_entry, decode_snapshot, put_entry, put_snapshot};
-use crate::raft::state_machine::HardState;
+use kvorum_base::id::NodeId;
+use kvorum_base::journal::{decode_frames, encode_frame};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_raft::log::{RaftLog, Term};
+use kvorum_raft::message::{decode_entry, decode_snapshot, put_entry, put_snapshot};
+use kvorum_raft::state_machine::HardState;
 
 use super::log_payload::LogPayload;
 
@@ -76,7 +76,7 @@ impl PersistentState {
     }
 
     /// The frame that turns the file of `stored` into this state, if only user deltas were added.
-    pub(crate) fn frame_since(&self, stored: &PersistentState) -> Option<Vec<u8>> {
+    pub fn frame_since(&self, stored: &PersistentState) -> Option<Vec<u8>> {
         let head = |state: &PersistentState| {
             (state.has_amnesia, state.hard_state, state.log.snapshot().last)
         };
@@ -130,8 +130,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::raft::config::RaftConfig;
-    use crate::raft::log::{EntryPayload, LogEntry, RaftSnapshot};
+    use kvorum_raft::config::RaftConfig;
+    use kvorum_raft::log::{EntryPayload, LogEntry, RaftSnapshot};
 
     #[test]
     fn state_file_round_trips_and_rejects_corruption() {

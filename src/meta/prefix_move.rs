@@ -1,18 +1,18 @@
 //! Document versions that create and drop keyspaces, including the phases of a [prefix
-//! move](crate::ring::prefix_move) where one is needed.
+//! move](kvorum_ring::prefix_move) where one is needed.
 //!
 //! Invariant: a prefix move advances only on checks that every member made after the current phase
 //! fenced it. Meanwhile no vnode moves and no other keyspace changes.
 
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::id::NodeId;
-use crate::ring::contract::Contract;
-use crate::ring::keyspace_ring::Ring;
-use crate::ring::keyspaces::{KeyspaceError, Keyspaces};
-use crate::ring::layout::Layout;
-use crate::ring::prefix_move::{MoveFailure, MovePhase, PrefixMove};
-use crate::ring::region::ScopeOptions;
-use crate::ring::topology::Topology;
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::id::NodeId;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::keyspace_ring::Ring;
+use kvorum_ring::keyspaces::{KeyspaceError, Keyspaces};
+use kvorum_ring::layout::Layout;
+use kvorum_ring::prefix_move::{MoveFailure, MovePhase, PrefixMove};
+use kvorum_ring::region::ScopeOptions;
+use kvorum_ring::topology::Topology;
 
 use super::contract_change::PrefixCheck;
 use super::document::TopologyDocument;

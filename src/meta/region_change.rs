@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::contract::Contract;
-use crate::ring::keyspace_ring::{KeyspaceRing, Ring, first_vnode};
-use crate::ring::member::DEFAULT_REGION;
-use crate::ring::region::{Home, RegionError, RingScope};
-use crate::ring::topology::{Topology, decode_text};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::contract::Contract;
+use kvorum_ring::keyspace_ring::{KeyspaceRing, Ring, first_vnode};
+use kvorum_ring::member::DEFAULT_REGION;
+use kvorum_ring::region::{Home, RegionError, RingScope};
+use kvorum_ring::topology::{Topology, decode_text};
 
 use super::document::{RingState, TopologyDocument};
 

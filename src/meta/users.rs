@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::shared_map::SharedMap;
-use crate::base::wire::{ByteCounter, Cursor, WireError, WireWrite};
+use kvorum_base::shared_map::SharedMap;
+use kvorum_base::wire::{ByteCounter, Cursor, WireError, WireWrite};
 
 /// Up to this size, a change writes and sends the whole document, which older releases can read.
 const WHOLE_SIZE_MAX: usize = 8 << 10;
@@ -93,17 +93,17 @@ impl Ord for UserDocument {
 
 impl UserDocument {
     /// The same users under another version.
-    pub(crate) fn with_version(&self, version: u64) -> UserDocument {
+    pub fn with_version(&self, version: u64) -> UserDocument {
         UserDocument { version, ..self.clone() }
     }
 
     /// The users by name. `default` is here only once it has been changed.
-    pub(crate) const fn users(&self) -> &SharedMap<StoredUser> {
+    pub const fn users(&self) -> &SharedMap<StoredUser> {
         &self.users
     }
 
     /// Sets or deletes a user.
-    pub(crate) fn set(&mut self, name: &[u8], user: Option<Arc<StoredUser>>) {
+    pub fn set(&mut self, name: &[u8], user: Option<Arc<StoredUser>>) {
         let measure = |user: &StoredUser| {
             let mut bytes = Vec::new();
             bytes.put_bytes(name);
@@ -117,7 +117,7 @@ impl UserDocument {
     }
 
     /// Whether the encoded document exceeds [`USERS_SIZE_MAX`].
-    pub(crate) fn is_oversized(&self) -> bool {
+    pub fn is_oversized(&self) -> bool {
         let mut size = ByteCounter(self.users_size);
         size.put_varint(self.version);
         size.put_varint(self.users.len() as u64);
@@ -125,7 +125,7 @@ impl UserDocument {
     }
 
     /// The difference from `base`, if that is small and the document is not.
-    pub(crate) fn delta_since(&self, base: &UserDocument) -> Option<UserDelta> {
+    pub fn delta_since(&self, base: &UserDocument) -> Option<UserDelta> {
         let changes = self.users.changes_since(&base.users);
         let delta = UserDelta { version: self.version, base_checksum: base.checksum, changes };
         (self.users_size > WHOLE_SIZE_MAX && delta.to_bytes().len() <= WHOLE_SIZE_MAX)
@@ -156,7 +156,7 @@ impl UserDocument {
     }
 
     /// Decodes the document at the cursor.
-    pub(crate) fn read(at: &mut Cursor<'_>) -> Result<UserDocument, WireError> {
+    pub fn read(at: &mut Cursor<'_>) -> Result<UserDocument, WireError> {
         let size = at.rest().len().min(USERS_SIZE_MAX);
         let within = &mut Cursor::new(&at.rest()[..size]);
         let mut document = UserDocument::default().with_version(decode_version(within)?);
@@ -179,13 +179,14 @@ pub struct UserDelta {
 
 impl UserDelta {
     /// The later document. `None` if `base` has other users than the earlier one.
-    pub(crate) fn apply(&self, base: &UserDocument) -> Option<UserDocument> {
+    pub fn apply(&self, base: &UserDocument) -> Option<UserDocument> {
         let mut next = base.with_version(self.version);
         self.changes.iter().for_each(|(name, user)| next.set(name, user.clone()));
         (base.checksum == self.base_checksum && !next.is_oversized()).then_some(next)
     }
 
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    /// Encodes it.
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_varint(self.version);
         out.put_u64(self.base_checksum);
@@ -197,7 +198,8 @@ impl UserDelta {
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<UserDelta, WireError> {
+    /// Decodes the result of [`UserDelta::to_bytes`].
+    pub fn decode(bytes: &[u8]) -> Result<UserDelta, WireError> {
         if bytes.len() > WHOLE_SIZE_MAX {
             return Err(WireError::Malformed("user delta"));
         }

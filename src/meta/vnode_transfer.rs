@@ -13,9 +13,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::topology::regions::Fill;
-use crate::ring::topology::{Epoch, Placement};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_ring::topology::regions::Fill;
+use kvorum_ring::topology::{Epoch, Placement};
 
 use super::document::TopologyDocument;
 
@@ -66,13 +66,13 @@ fn sources_of(
 
 /// A member's incoming vnode transfers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct VnodeTransfers {
+pub(crate) struct VnodeTransfers {
     transfers: BTreeMap<VnodeId, FetchProgress>,
 }
 
 impl VnodeTransfers {
     /// Updates the transfers after member `me` has applied `document`.
-    pub fn on_document(&mut self, me: NodeId, document: &TopologyDocument) {
+    pub(crate) fn on_document(&mut self, me: NodeId, document: &TopologyDocument) {
         let mut progress = BTreeMap::new();
         for vnode in (0..document.topology.vnodes()).map(VnodeId) {
             let fills = document.topology.fills(vnode);
@@ -92,14 +92,14 @@ impl VnodeTransfers {
 
     /// For each incomplete vnode, the old replicas not yet fetched from and the epoch that they
     /// must have applied first.
-    pub fn missing(&self) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + '_ {
+    pub(crate) fn missing(&self) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + '_ {
         self.transfers.iter().flat_map(|(&vnode, progress)| {
             progress.missing().map(move |node| (vnode, node, progress.epoch))
         })
     }
 
     /// Records that all of `from`'s copy of a vnode was fetched after `from` had applied `epoch`.
-    pub fn on_fetched(&mut self, vnode: VnodeId, from: NodeId, epoch: Epoch) {
+    pub(crate) fn on_fetched(&mut self, vnode: VnodeId, from: NodeId, epoch: Epoch) {
         if let Some(progress) =
             self.transfers.get_mut(&vnode).filter(|progress| epoch >= progress.epoch)
         {
@@ -108,7 +108,7 @@ impl VnodeTransfers {
     }
 
     /// The completed transfers, as reported to the leader.
-    pub fn filled(&self) -> BTreeSet<(VnodeId, Epoch)> {
+    pub(crate) fn filled(&self) -> BTreeSet<(VnodeId, Epoch)> {
         let complete =
             self.transfers.iter().filter(|(_, progress)| progress.missing().next().is_none());
         complete.map(|(vnode, progress)| (*vnode, progress.epoch)).collect()
@@ -125,10 +125,10 @@ impl VnodeTransfers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::change_plan::{TopologyOp, plan};
-    use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
-    use crate::ring::topology::{MigrationStage, Topology};
+    use crate::change_plan::{TopologyOp, plan};
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::member::Member;
+    use kvorum_ring::topology::{MigrationStage, Topology};
 
     /// A read with R=2 may have returned a value that only n2 held, so n1 must fetch it before it
     /// serves reads alone.

@@ -9,15 +9,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
-use crate::ring::member::Member;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_ring::member::Member;
 
 /// Five voters tolerate two failures; more would only be slower.
 const VOTERS_MAX: usize = 5;
 
 /// Selects the voters among `members`, preferring the current ones in `before`.
-pub fn select_voters(members: &[Member], before: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+pub(crate) fn select_voters(members: &[Member], before: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     // An even count tolerates no more failures than the odd one below it. Two is the exception, so
     // that both have a copy.
     let count = match members.len() {

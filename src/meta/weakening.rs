@@ -3,10 +3,10 @@
 
 use std::fmt;
 
-use crate::ring::contract::Contract;
-use crate::ring::keyspace_ring::{Ring, first_vnode};
-use crate::ring::member::Member;
-use crate::ring::region::Regions;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::keyspace_ring::{Ring, first_vnode};
+use kvorum_ring::member::Member;
+use kvorum_ring::region::Regions;
 
 use super::document::TopologyDocument;
 
@@ -107,9 +107,9 @@ impl fmt::Display for Weakening {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::meta::change_plan::{TopologyOp, plan};
-    use crate::ring::topology::Topology;
+    use crate::change_plan::{TopologyOp, plan};
+    use kvorum_base::id::NodeId;
+    use kvorum_ring::topology::Topology;
 
     fn warnings(regions: &str, ops: &[TopologyOp]) -> Vec<String> {
         let member = |(id, region): (u16, &str)| Member {

@@ -10,11 +10,12 @@ use bytes::{Buf, BytesMut};
 use rustls::ClientConnection;
 use socket2::Socket;
 
-use crate::config::tls::explain::explain;
-use crate::runtime::time::Instant;
+use kvorum_config::tls::explain::explain;
+use kvorum_runtime::if_simulated;
+use kvorum_runtime::time::Instant;
 
 use super::resolver::look_up;
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulated::SimulatedSocket;
 use super::tls_session::TlsSession;
 
@@ -42,7 +43,7 @@ impl Timeout {
 
 enum BlockingSocket {
     System(Socket),
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     Simulated(SimulatedSocket),
 }
 
@@ -60,7 +61,7 @@ impl BlockingSocket {
                 socket.set_read_timeout(Some(limit))?;
                 socket.read(out).map_err(explain_silence)
             }
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             BlockingSocket::Simulated(socket) => socket.read_within(out, limit),
         }
     }
@@ -72,7 +73,7 @@ impl BlockingSocket {
                 socket.set_write_timeout(Some(limit))?;
                 socket.write_all(bytes).map_err(explain_silence)
             }
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             BlockingSocket::Simulated(socket) => socket.write_all_within(bytes, limit),
         }
     }
@@ -146,7 +147,7 @@ impl BlockingStream {
     pub fn clone_socket(&self) -> io::Result<Socket> {
         match &self.socket {
             BlockingSocket::System(socket) => socket.try_clone(),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             BlockingSocket::Simulated(_) => Err(ErrorKind::Unsupported.into()),
         }
     }

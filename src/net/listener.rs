@@ -13,15 +13,17 @@ use std::task::{Context, Poll, ready};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulated::SimulatedListener;
+use kvorum_runtime::if_simulated;
+
 use super::stream::Stream;
 
 /// A listening TCP socket.
 #[derive(Debug)]
 pub enum Listener {
     Tcp(TcpListener),
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     Simulated(Arc<SimulatedListener>),
 }
 
@@ -59,7 +61,7 @@ impl Listener {
                 TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())
                     .map(Listener::Tcp)
             }
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Listener::Simulated(listener) => Ok(Listener::Simulated(listener.clone())),
         }
     }
@@ -67,7 +69,7 @@ impl Listener {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Listener::Tcp(listener) => listener.local_addr(),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Listener::Simulated(listener) => Ok(listener.0),
         }
     }
@@ -80,7 +82,7 @@ impl Listener {
                 let _ = socket.set_nodelay(true);
                 Accepted { local: socket.local_addr()?, stream: socket.into(), remote }
             }
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Listener::Simulated(listener) => {
                 let (socket, remote) = ready!(listener.poll_accept(context));
                 Accepted { local: listener.0, stream: socket.into(), remote }

@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn_blocking;
-use crate::runtime::time::{Instant, timeout_at};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::time::{Instant, timeout_at};
+use kvorum_runtime::{if_simulated, warn};
 
 /// For this long after the start of a lookup, its answer is preferred to the last addresses.
 const FRESH_ANSWER_WAIT: Duration = Duration::from_millis(100);
@@ -77,7 +78,7 @@ impl Resolver {
         let lookups: Vec<_> = names.map(|at| (at, self.refresh(at))).collect();
         for (at, mut name) in lookups {
             if !wait_for_lookup(&mut name, started_at + PRELOAD_WARNING_AFTER).await {
-                tracing::warn!(at, "{NO_ANSWER} yet; waiting for it before serving");
+                warn!(at, "{NO_ANSWER} yet; waiting for it before serving");
                 wait_for_lookup(&mut name, started_at + PRELOAD_WAIT_MAX).await;
             }
         }

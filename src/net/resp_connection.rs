@@ -4,14 +4,14 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 use bytes::Bytes;
 
-use crate::resp::decode::ReplyDecoder;
-use crate::resp::reply::Protocol;
-use crate::resp::value::RespValue;
+use kvorum_resp::decode::ReplyDecoder;
+use kvorum_resp::reply::Protocol;
+use kvorum_resp::value::RespValue;
 
 use super::blocking::BlockingStream;
 
 /// The library name by which a node knows the transfer tools.
-pub(crate) const LIBRARY_NAME: &str = "kvorum";
+pub const LIBRARY_NAME: &str = "kvorum";
 
 const READ_SIZE: usize = 64 << 10;
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use tokio::io::ReadBuf;
 
-use crate::runtime::simulator::{self, ProcessId, block_on};
-use crate::runtime::time::{Instant, timeout};
+use kvorum_runtime::simulator::{self, ProcessId, block_on};
+use kvorum_runtime::time::{Instant, timeout};
 
 /// The bytes that one direction holds before its writer has to wait.
 const WINDOW_SIZE: usize = 1 << 20;
@@ -214,7 +214,7 @@ pub fn address_of(machine: usize, nth: usize) -> SocketAddr {
 }
 
 /// The only name is `localhost`.
-pub fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
@@ -366,7 +366,7 @@ impl SimulatedSocket {
     }
 
     /// Reads what has arrived. Unless it `consumes` that, it only peeks at the first segment.
-    pub fn poll_read(
+    pub(crate) fn poll_read(
         &self,
         context: &Context<'_>,
         buffer: &mut ReadBuf<'_>,

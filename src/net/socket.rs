@@ -11,14 +11,14 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{tcp, unix};
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulated::SimulatedSocket;
 
 #[derive(Debug)]
 pub(super) enum ReadHalf {
     Tcp(tcp::OwnedReadHalf),
     Unix(unix::OwnedReadHalf),
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     Simulated(SimulatedSocket),
 }
 
@@ -32,7 +32,7 @@ impl ReadHalf {
         match self {
             ReadHalf::Tcp(half) => Pin::new(half).poll_read(context, buffer),
             ReadHalf::Unix(half) => Pin::new(half).poll_read(context, buffer),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             ReadHalf::Simulated(socket) => socket.poll_read(context, buffer, true),
         }
     }
@@ -46,7 +46,7 @@ impl ReadHalf {
         match self {
             ReadHalf::Tcp(half) => half.poll_peek(context, buffer).map_ok(drop),
             ReadHalf::Unix(_) => Poll::Ready(Err(ErrorKind::Unsupported.into())),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             ReadHalf::Simulated(socket) => socket.poll_read(context, buffer, false),
         }
     }
@@ -57,7 +57,7 @@ impl ReadHalf {
 pub(super) enum WriteHalf {
     Tcp(tcp::OwnedWriteHalf),
     Unix(unix::OwnedWriteHalf),
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     Simulated(SimulatedSocket),
 }
 
@@ -66,7 +66,7 @@ impl WriteHalf {
         match self {
             WriteHalf::Tcp(half) => half.as_ref().poll_write_ready(context),
             WriteHalf::Unix(half) => half.as_ref().poll_write_ready(context),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             WriteHalf::Simulated(socket) => socket.poll_writable(context).map(Ok),
         }
     }
@@ -76,7 +76,7 @@ impl WriteHalf {
         match self {
             WriteHalf::Tcp(half) => half.try_write(bytes),
             WriteHalf::Unix(half) => half.try_write(bytes),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             WriteHalf::Simulated(socket) => socket.try_write(&[IoSlice::new(bytes)]),
         }
     }
@@ -85,7 +85,7 @@ impl WriteHalf {
         match self {
             WriteHalf::Tcp(half) => half.try_write_vectored(parts),
             WriteHalf::Unix(half) => half.try_write_vectored(parts),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             WriteHalf::Simulated(socket) => socket.try_write(parts),
         }
     }
@@ -94,7 +94,7 @@ impl WriteHalf {
         match self {
             WriteHalf::Tcp(half) => Pin::new(half).poll_shutdown(context),
             WriteHalf::Unix(half) => Pin::new(half).poll_shutdown(context),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             WriteHalf::Simulated(socket) => Poll::Ready(socket.shutdown()),
         }
     }
@@ -104,7 +104,7 @@ impl WriteHalf {
         match self {
             WriteHalf::Tcp(half) => Some(SockRef::from(half.as_ref())),
             WriteHalf::Unix(half) => Some(SockRef::from(half.as_ref())),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             WriteHalf::Simulated(_) => None,
         }
     }

@@ -18,8 +18,10 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulated::SimulatedSocket;
+use kvorum_runtime::if_simulated;
+
 use super::socket::{ReadHalf, WriteHalf};
 use super::tls_session::{HANDSHAKE_RECORD, TlsSession};
 
@@ -82,7 +84,7 @@ impl From<UnixStream> for Stream {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 impl From<SimulatedSocket> for Stream {
     fn from(socket: SimulatedSocket) -> Stream {
         let (reader, writer) = socket.split();

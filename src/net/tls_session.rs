@@ -13,7 +13,7 @@ use rustls::Connection;
 const ENCRYPT_SIZE_MAX: usize = 256 << 10;
 
 /// The first byte of a TLS handshake.
-pub const HANDSHAKE_RECORD: u8 = 0x16;
+pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// One end of a TLS session.
 pub struct TlsSession {
@@ -34,12 +34,12 @@ impl TlsSession {
         TlsSession { connection: Mutex::new(connection), has_peer_closed: AtomicBool::new(false) }
     }
 
-    pub fn is_handshaking(&self) -> bool {
+    pub(crate) fn is_handshaking(&self) -> bool {
         self.connection.lock().is_handshaking()
     }
 
     /// Whether the other end has sent close_notify.
-    pub fn has_peer_closed(&self) -> bool {
+    pub(crate) fn has_peer_closed(&self) -> bool {
         self.has_peer_closed.load(Ordering::Relaxed)
     }
 
@@ -64,7 +64,7 @@ impl TlsSession {
     }
 
     /// Appends the records that TLS itself wants to send: its handshake, or an alert.
-    pub fn take_pending(&self, records: &mut BytesMut) -> io::Result<()> {
+    pub(crate) fn take_pending(&self, records: &mut BytesMut) -> io::Result<()> {
         drain(&mut self.connection.lock(), records)
     }
 
@@ -76,7 +76,11 @@ impl TlsSession {
 
     /// Takes received bytes, which may end inside a record, and passes the content of the complete
     /// records to `on_plain`. What follows close_notify is ignored.
-    pub fn decrypt(&self, mut records: &[u8], mut on_plain: impl FnMut(&[u8])) -> io::Result<()> {
+    pub(crate) fn decrypt(
+        &self,
+        mut records: &[u8],
+        mut on_plain: impl FnMut(&[u8]),
+    ) -> io::Result<()> {
         let mut connection = self.connection.lock();
         while !records.is_empty() && connection.read_tls(&mut records)? > 0 {
             let state = connection.process_new_packets().map_err(invalid)?;
@@ -110,7 +114,7 @@ pub fn invalid(error: rustls::Error) -> io::Error {
 mod tests {
     use rustls::{ClientConnection, ServerConnection};
 
-    use crate::config::tls::peer::PeerTlsConfig;
+    use kvorum_config::tls::peer::PeerTlsConfig;
 
     use super::*;
 

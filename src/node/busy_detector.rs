@@ -10,10 +10,10 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use crate::base::id::MemberIndex;
-use crate::base::time::MonotonicMs;
-use crate::membership::heartbeat::GossipReport;
-use crate::ring::topology::MEMBERS_MAX;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::time::MonotonicMs;
+use kvorum_membership::heartbeat::GossipReport;
+use kvorum_ring::topology::MEMBERS_MAX;
 
 /// The delays that count as being busy.
 const BUSY_MS: Range<u64> = 300..30_000;

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::eviction_policy::{EvictionOrder, EvictionPolicy};
-use crate::base::id::VnodeId;
-use crate::coordinator::data_limits::{DataLimits, head_start};
-use crate::linear::replica::GroupRoute;
-use crate::ring::topology::Topology;
-use crate::runtime::task::yield_now;
-use crate::storage::store::Store;
-use crate::storage::store::eviction::{EvictionLimit, StoreSize};
+use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
+use kvorum_base::id::VnodeId;
+use kvorum_coordinator::data_limits::{DataLimits, head_start};
+use kvorum_linear::replica::GroupRoute;
+use kvorum_ring::topology::Topology;
+use kvorum_runtime::task::yield_now;
+use kvorum_storage::store::Store;
+use kvorum_storage::store::eviction::{EvictionLimit, StoreSize};
 
 use super::Node;
 use super::common::batch::Batch;
@@ -26,13 +26,13 @@ const BACKLOG_KEYS_MIN: usize = 1_024;
 
 impl Node {
     /// Sets `maxdisk` and the eviction policy of the default keyspace.
-    pub(crate) fn set_data_limits(&self, maxdisk: u64, policy: EvictionPolicy) {
+    pub fn set_data_limits(&self, maxdisk: u64, policy: EvictionPolicy) {
         self.engine.set_data_limits(maxdisk, policy);
         self.poll_data_limits();
     }
 
     /// Measures the data and updates the stores' limits. Call periodically.
-    pub(in crate::node) fn poll_data_limits(&self) {
+    pub(crate) fn poll_data_limits(&self) {
         if self.engine.is_loading() {
             return;
         }
@@ -101,7 +101,7 @@ impl Node {
     }
 
     /// Evicts for the peers that ask for it. Groups do so in their own tasks, which may be idle.
-    pub(in crate::node) async fn evict_for_full_peers(&self, batch: &mut Batch) {
+    pub(crate) async fn evict_for_full_peers(&self, batch: &mut Batch) {
         let Executor { coordinator, groups, .. } = &*self.executor;
         if let Some(excess) = coordinator.poll_peer_excess(&self.cluster) {
             for step in excess.steps() {

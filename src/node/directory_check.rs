@@ -1,6 +1,6 @@
 //! Checks this node's data directory against what the peers know, and chooses the node's actor. The
-//! rules are in [`crate::membership::incarnation`], [`crate::membership::lineage`] and
-//! [`crate::membership::resume_points`].
+//! rules are in [`kvorum_membership::incarnation`], [`kvorum_membership::lineage`] and
+//! [`kvorum_membership::resume_points`].
 //!
 //! Invariant: the incarnation, the lineage and the actor change only under the `link_up_lock`.
 
@@ -9,17 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tracing::{debug, error, warn};
-
-use crate::base::id::{Actor, MemberIndex};
-use crate::base::time::Hlc;
-use crate::membership::incarnation::Incarnation;
-use crate::membership::lineage::Lineage;
-use crate::membership::resume_points::{DirectoryEnd, ResumePoints};
-use crate::peer::message::Message;
-use crate::runtime::host;
-use crate::runtime::task::{block_in_place, spawn_blocking};
-use crate::runtime::time::sleep;
+use kvorum_base::id::{Actor, MemberIndex};
+use kvorum_base::time::Hlc;
+use kvorum_membership::incarnation::Incarnation;
+use kvorum_membership::lineage::Lineage;
+use kvorum_membership::resume_points::{DirectoryEnd, ResumePoints};
+use kvorum_peer::message::Message;
+use kvorum_runtime::host;
+use kvorum_runtime::task::{block_in_place, spawn_blocking};
+use kvorum_runtime::time::sleep;
+use kvorum_runtime::{debug, error, warn};
 
 use super::cluster::Cluster;
 use super::cluster::capabilities::Capability;

@@ -1,5 +1,5 @@
 //! The thread that watches the disk, and takes the node out of the cluster while it has stalled
-//! ([`crate::membership::disk_stall`]).
+//! ([`kvorum_membership::disk_stall`]).
 //!
 //! ```text
 //!  disk calls ─► detector ─► status ─┬─► data links: closed and refused
@@ -18,15 +18,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{error, info, warn};
-
-use crate::base::fsync::FsyncPolicy;
-use crate::membership::disk_stall::{DiskVerdict, PeerCover, StallDetector};
-use crate::peer::state::DownReason;
-use crate::runtime::thread::{self, Thread};
-use crate::runtime::time::sleep;
-use crate::storage::log::disk::{FileMode, local_disk};
-use crate::storage::log::timed_disk::DiskCalls;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_membership::disk_stall::{DiskVerdict, PeerCover, StallDetector};
+use kvorum_peer::state::DownReason;
+use kvorum_runtime::thread::{self, Thread};
+use kvorum_runtime::time::sleep;
+use kvorum_runtime::{error, info, warn};
+use kvorum_storage::log::disk::{FileMode, local_disk};
+use kvorum_storage::log::timed_disk::DiskCalls;
 
 use super::Node;
 use super::cluster::disk_state::SharedDiskState;
@@ -38,7 +37,7 @@ const PROBE_FILE: &str = "probe";
 
 /// The state of the watchdog thread.
 #[derive(Debug, Default)]
-pub(crate) struct DiskWatchdog {
+pub struct DiskWatchdog {
     detector: StallDetector,
     /// Counts ticks, so it stands still while the process is paused.
     now_ms: u64,
@@ -50,7 +49,7 @@ impl DiskWatchdog {
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub(crate) fn spawn(node: &Arc<Node>) -> io::Result<()> {
+    pub fn spawn(node: &Arc<Node>) -> io::Result<()> {
         let (node, mut watchdog) = (Arc::downgrade(node), DiskWatchdog::default());
         let watch = move || {
             while let Some(node) = node.upgrade() {
@@ -94,7 +93,7 @@ impl DiskWatchdog {
 
 /// Watches the disk while the data directory is opened, when there is no node yet that could step
 /// down. Drop the future before the watchdog starts: both advance the clock of the disk calls.
-pub(crate) async fn watch_startup(disk: Arc<SharedDiskState>) {
+pub async fn watch_startup(disk: Arc<SharedDiskState>) {
     let (mut detector, mut now_ms) = (StallDetector::default(), 0);
     loop {
         sleep(Duration::from_millis(TICK_MS)).await;

@@ -5,17 +5,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{debug, info, warn};
-
-use crate::base::id::{MemberIndex, NodeId};
-use crate::base::time::MonotonicMs;
-use crate::membership::gossip::{Effect, Gossip, MemberState, Options};
-use crate::membership::heartbeat::{GossipReport, Message};
-use crate::membership::peer_state::{PeerStateMachine, Suspicion};
-use crate::node::common::clock;
-use crate::peer::format::FORMAT_WITH_USAGE;
-use crate::ring::topology::Epoch;
-use crate::runtime::time::Ticker;
+use crate::common::clock;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_membership::gossip::{Effect, Gossip, MemberState, Options};
+use kvorum_membership::heartbeat::{GossipReport, Message};
+use kvorum_membership::peer_state::{PeerStateMachine, Suspicion};
+use kvorum_peer::format::FORMAT_WITH_USAGE;
+use kvorum_ring::topology::Epoch;
+use kvorum_runtime::time::Ticker;
+use kvorum_runtime::{debug, info, warn};
 
 use super::Node;
 use super::cluster::capabilities::Capability;

@@ -6,15 +6,14 @@
 
 use std::net::IpAddr;
 
-use tracing::{debug, error, warn};
-
-use crate::node::cluster::address_discovery::GossipHello;
-use crate::peer::address_book::AddressHint;
-use crate::peer::identity::RemoteIdentity;
-use crate::peer::inbox::GossipHelloOutcome;
-use crate::ring::member::{Address, Member};
-use crate::ring::topology::{Epoch, Topology};
-use crate::runtime::task::{block_in_place, spawn_blocking};
+use crate::cluster::address_discovery::GossipHello;
+use kvorum_peer::address_book::AddressHint;
+use kvorum_peer::identity::RemoteIdentity;
+use kvorum_peer::inbox::GossipHelloOutcome;
+use kvorum_ring::member::{Address, Member};
+use kvorum_ring::topology::{Epoch, Topology};
+use kvorum_runtime::task::{block_in_place, spawn_blocking};
+use kvorum_runtime::{debug, error, warn};
 
 use super::Node;
 

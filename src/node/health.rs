@@ -1,28 +1,28 @@
-//! Gathers the input of the [diagnosis](crate::diagnosis): this node's health report, and its view
+//! Gathers the input of the [diagnosis](kvorum_diagnosis): this node's health report, and its view
 //! of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::base::restore_marker::{
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::restore_marker::{
     FOLLOW_MARKER, RESTORE_MARKER, finishing_command, incomplete_key,
 };
-use crate::coordinator::admission::RequestTraits;
-use crate::coordinator::quorum::{Quorum, QuorumOverride};
-use crate::coordinator::reachability::Reachability;
-use crate::diagnosis::facts::{
+use kvorum_coordinator::admission::RequestTraits;
+use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_diagnosis::facts::{
     ChangeFacts, ClusterFacts, GroupFacts, KeyspaceFacts, MemberFacts, Presence, RegionFacts,
 };
-use crate::diagnosis::health_report::{
+use kvorum_diagnosis::health_report::{
     GroupReport, HealthReport, KeyspaceRejection, RejectionCause, VoterState,
 };
-use crate::meta::document::{RingState, TopologyChange};
-use crate::ring::database::Database;
-use crate::ring::topology::Topology;
-use crate::value::view::{KeyReader, ValueKind};
+use kvorum_meta::document::{RingState, TopologyChange};
+use kvorum_ring::database::Database;
+use kvorum_ring::topology::Topology;
+use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::Node;
 use super::common::clock;
@@ -40,19 +40,20 @@ const HINTS_PERCENT_MAX: u64 = 80;
 const RESTORES_MAX: usize = 8;
 
 /// Reads the state of one node. It holds the topology, so that all parts refer to one version.
-pub(crate) struct HealthProbe<'a> {
+pub struct HealthProbe<'a> {
     node: &'a Node,
     topology: Arc<Topology>,
 }
 
 impl<'a> HealthProbe<'a> {
-    pub(crate) fn new(node: &'a Node) -> HealthProbe<'a> {
+    /// A probe of `node`.
+    pub fn new(node: &'a Node) -> HealthProbe<'a> {
         HealthProbe { node, topology: node.cluster.topology() }
     }
 
     /// This node's report, without its certificate. It takes the locks of vnodes, and reads from
     /// the disk unless that has stalled.
-    pub(crate) fn report(&self) -> HealthReport {
+    pub fn report(&self) -> HealthReport {
         let Node { cluster, engine, repair, linear, .. } = self.node;
         let (groups, limits) = (linear.views(), engine.data_limits());
         let mut awaited = cluster.unsettled.read(|pending| pending.recovery().awaited_peers());
@@ -189,7 +190,7 @@ impl<'a> HealthProbe<'a> {
     }
 
     /// The cluster as this node sees it, with the `reports` of the members. It waits for no disk.
-    pub(crate) fn facts(&self, mut reports: BTreeMap<NodeId, HealthReport>) -> ClusterFacts {
+    pub fn facts(&self, mut reports: BTreeMap<NodeId, HealthReport>) -> ClusterFacts {
         let (node, topology) = (self.node, &self.topology);
         let (statuses, view) = (node.member_statuses(), node.topology_view());
         let addresses = node.cluster.client_addresses();

@@ -6,32 +6,32 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use tracing::{debug, error};
 
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{Boot, MemberIndex, NodeId, VnodeId};
-use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
-use crate::base::wire::Cursor;
-use crate::causality::watermark::Watermark;
-use crate::command::spec::handler::AdminCommand;
-use crate::coordinator::handover::DeathVote;
-use crate::membership::incarnation::{Incarnation, IncarnationTable};
-use crate::node::access::script_denial::ScriptDenial;
-use crate::node::pubsub::monitor::SCRIPT_DENIAL;
-use crate::peer::frame;
-use crate::peer::identity::RemoteIdentity;
-use crate::peer::inbox::{GossipHelloOutcome, LinkRejection, PeerHandler, PersistFuture};
-use crate::peer::message::{Message, PUT_FROM_EXCHANGE, PUT_NO_ACK};
-use crate::peer::outbox::Outbox;
-use crate::peer::state::DownReason;
-use crate::peer::stream_receiver::PendingSeqs;
-use crate::resp::reply::Reply;
-use crate::resp::scanner::RequestScanner;
-use crate::ring::topology::{Epoch, MEMBERS_MAX};
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::block_in_place;
-use crate::value::record;
-use crate::value::state_part::{PartAssembly, StatePart};
+use crate::access::script_denial::ScriptDenial;
+use crate::pubsub::monitor::SCRIPT_DENIAL;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{Boot, MemberIndex, NodeId, VnodeId};
+use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
+use kvorum_base::wire::Cursor;
+use kvorum_causality::watermark::Watermark;
+use kvorum_command::spec::handler::AdminCommand;
+use kvorum_coordinator::handover::DeathVote;
+use kvorum_membership::incarnation::{Incarnation, IncarnationTable};
+use kvorum_peer::frame;
+use kvorum_peer::identity::RemoteIdentity;
+use kvorum_peer::inbox::{GossipHelloOutcome, LinkRejection, PeerHandler, PersistFuture};
+use kvorum_peer::message::{Message, PUT_FROM_EXCHANGE, PUT_NO_ACK};
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::state::DownReason;
+use kvorum_peer::stream_receiver::PendingSeqs;
+use kvorum_resp::reply::Reply;
+use kvorum_resp::scanner::RequestScanner;
+use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::{debug, error};
+use kvorum_value::record;
+use kvorum_value::state_part::{PartAssembly, StatePart};
 
 use super::Node;
 use super::cluster::capabilities::Capability;
@@ -558,7 +558,7 @@ impl Node {
                         self.access
                             .record_denial(denial.of_client(by.as_deref(), self.cluster.id()));
                     }
-                    Err(why) => tracing::error!(%why, "invalid report of a denial from a peer"),
+                    Err(why) => error!(%why, "invalid report of a denial from a peer"),
                 }
             }
             Message::Publish { kind, channel, text }

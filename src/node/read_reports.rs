@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::UnixMs;
-use crate::base::wire::WireWrite;
-use crate::coordinator::routing_table::RoutingTable;
-use crate::peer::message::Message;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::WireWrite;
+use kvorum_coordinator::routing_table::RoutingTable;
+use kvorum_peer::message::Message;
 
 use super::cluster::capabilities::Capability;
 use super::request::Executor;

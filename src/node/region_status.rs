@@ -3,10 +3,10 @@
 //!
 //! Each node measures that for its own writes, and sends the result with its heartbeats.
 
-use crate::base::id::VnodeId;
-use crate::coordinator::reachability::Reachability;
-use crate::ring::keyspace_ring::{Ring, first_vnode};
-use crate::ring::topology::Topology;
+use kvorum_base::id::VnodeId;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_ring::keyspace_ring::{Ring, first_vnode};
+use kvorum_ring::topology::Topology;
 
 use super::Node;
 use super::status::MemberStatus;

@@ -1,17 +1,16 @@
-//! This node's copy of the [resume points](crate::membership::resume_points).
+//! This node's copy of the [resume points](kvorum_membership::resume_points).
 //!
 //! A node with a full disk must start and stay linked, so a failed write is only retried. Such a
 //! node confirms no watermark, and its peers send it their points on each link.
 
 use std::io;
 
-use tracing::debug;
-
-use crate::base::id::NodeId;
-use crate::base::time::Hlc;
-use crate::membership::resume_points::{DirectoryEnd, ResumeKind, ResumePoint, ResumePoints};
-use crate::runtime::lock::Mutex;
-use crate::storage::node_state::{NodeState, resume_points};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::Hlc;
+use kvorum_membership::resume_points::{DirectoryEnd, ResumeKind, ResumePoint, ResumePoints};
+use kvorum_runtime::debug;
+use kvorum_runtime::lock::Mutex;
+use kvorum_storage::node_state::{NodeState, resume_points};
 
 use super::common::clock;
 

@@ -5,8 +5,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::runtime::task::spawn_blocking;
-use crate::storage::node_state::require_together;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::{error, info};
+use kvorum_storage::node_state::require_together;
 
 use super::Node;
 use super::common::clock::now;
@@ -33,8 +34,8 @@ impl PendingSnapshot {
                 node.linear.add_to_snapshot(part)
             });
             match &outcome {
-                Ok(()) => tracing::info!(folder = %dir.display(), "snapshot written"),
-                Err(error) => tracing::error!(%error, "snapshot failed"),
+                Ok(()) => info!(folder = %dir.display(), "snapshot written"),
+                Err(error) => error!(%error, "snapshot failed"),
             }
             guard.end(outcome.is_ok());
             done(outcome);
@@ -86,7 +87,7 @@ impl Node {
             };
             let outcome = engines.into_iter().map(rewrite).fold(Ok(()), Result::and);
             if let Err(error) = &outcome {
-                tracing::error!(%error, "WAL compaction failed");
+                error!(%error, "WAL compaction failed");
             }
             guard.end(outcome.is_ok());
         });

@@ -2,15 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::base::id::NodeId;
-use crate::base::size::format_bytes;
-use crate::base::time::UnixMs;
-use crate::coordinator::reachability::Reachability;
-use crate::membership::gossip::{GossipView, MemberState};
-use crate::membership::heartbeat::GossipReport;
-use crate::membership::usage::{MemberUsage, ResourceUsage, fullest};
-use crate::peer::stream::ReplicationLag;
-use crate::ring::contract::ConsistencyLevel;
+use kvorum_base::id::NodeId;
+use kvorum_base::size::format_bytes;
+use kvorum_base::time::UnixMs;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_membership::gossip::{GossipView, MemberState};
+use kvorum_membership::heartbeat::GossipReport;
+use kvorum_membership::usage::{MemberUsage, ResourceUsage, fullest};
+use kvorum_peer::stream::ReplicationLag;
+use kvorum_ring::contract::ConsistencyLevel;
 
 use super::Node;
 

@@ -12,8 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::runtime::lock::Mutex;
+use kvorum_base::id::NodeId;
+use kvorum_runtime::lock::Mutex;
 
 /// Maximum alternate addresses per peer.
 const ALTERNATES_MAX: usize = 4;
@@ -66,7 +66,7 @@ impl PeerAddresses {
 
 impl AddressBook {
     /// Sets the configured addresses of these members.
-    pub fn set_configured(&self, members: &BTreeMap<NodeId, String>) {
+    pub(crate) fn set_configured(&self, members: &BTreeMap<NodeId, String>) {
         let mut peers = self.0.lock();
         for (&node, address) in members {
             let peer = peers.entry(node).or_default();
@@ -82,7 +82,7 @@ impl AddressBook {
     }
 
     /// Adds an alternate address for a peer. Hints about non-members are ignored.
-    pub fn add_hint(&self, hint: AddressHint) {
+    pub(crate) fn add_hint(&self, hint: AddressHint) {
         if let Some(peer) = self.0.lock().get_mut(&hint.node) {
             peer.add_alternate(hint.address, hint.run_id);
         }
@@ -115,7 +115,7 @@ impl AddressBook {
 
     /// Records that process `run_id` of `node` responded at this address. Returns whether the
     /// primary address changed.
-    pub fn record_found(&self, node: NodeId, address: &str, run_id: u64) -> bool {
+    pub(crate) fn record_found(&self, node: NodeId, address: &str, run_id: u64) -> bool {
         let mut peers = self.0.lock();
         let Some(peer) = peers.get_mut(&node) else { return false };
         peer.confirmed_run_id = Some(run_id);

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::watch;
 
-use crate::config::tls::PeerEncryption;
-use crate::config::tls::peer::PeerTlsConfig;
+use kvorum_config::tls::PeerEncryption;
+use kvorum_config::tls::peer::PeerTlsConfig;
 
 use super::protection::{ChannelBinding, Protection, ProtectionPolicy};
 

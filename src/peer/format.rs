@@ -12,4 +12,4 @@ pub const FORMAT: u16 = 5;
 pub const FORMAT_WITH_USAGE: u16 = 5;
 
 /// The oldest format that this version supports.
-pub const FORMAT_MIN: u16 = 4;
+pub(crate) const FORMAT_MIN: u16 = 4;

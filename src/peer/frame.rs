@@ -13,7 +13,7 @@
 
 use std::fmt;
 
-use crate::base::wire::{Cursor, WireError};
+use kvorum_base::wire::{Cursor, WireError};
 
 use super::message::{Message, SIZE_PREFIX};
 
@@ -22,7 +22,7 @@ pub const HEADER_SIZE: usize = 12;
 
 /// The size in bytes at which a flush is split into several envelopes. The reader buffers an
 /// envelope until it is complete, so large ones add latency.
-pub const ENVELOPE_SIZE: usize = 256 << 10;
+pub(crate) const ENVELOPE_SIZE: usize = 256 << 10;
 
 /// Why received bytes close the link. Messages delivered earlier stay delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +51,7 @@ impl fmt::Display for FrameError {
 impl std::error::Error for FrameError {}
 
 /// The header of the envelope that carries `frames`.
-pub fn envelope_header(frames: &[u8]) -> [u8; HEADER_SIZE] {
+pub(crate) fn envelope_header(frames: &[u8]) -> [u8; HEADER_SIZE] {
     let size = u32::try_from(frames.len()).expect("an envelope is smaller than 4 GiB");
     let mut header = [0; HEADER_SIZE];
     header[..4].copy_from_slice(&size.to_le_bytes());
@@ -73,7 +73,7 @@ fn first_frame(frames: &[u8]) -> Option<&[u8]> {
 }
 
 /// The size of the largest frame, without its prefix; `None` if the input is not whole frames.
-pub fn largest_frame_size(mut frames: &[u8]) -> Option<usize> {
+pub(crate) fn largest_frame_size(mut frames: &[u8]) -> Option<usize> {
     let mut largest = 0;
     while !frames.is_empty() {
         let frame = first_frame(frames)?;
@@ -195,12 +195,14 @@ pub struct MessageBatch<'a> {
     change_count: u64,
     has_seq_mismatch: bool,
     /// Frames read so far, pings included.
-    pub(crate) count: u64,
-    pub(crate) ping: Option<u64>,
+    pub count: u64,
+    /// The payload of a ping among the frames.
+    pub ping: Option<u64>,
     pub(crate) pong: Option<u64>,
     /// Whether the sender announced a graceful shutdown.
-    pub(crate) goodbye: bool,
-    pub(crate) error: Option<FrameError>,
+    pub goodbye: bool,
+    /// Why decoding has stopped, if it has failed.
+    pub error: Option<FrameError>,
 }
 
 impl<'a> MessageBatch<'a> {
@@ -321,9 +323,9 @@ mod tests {
     use bytes::BytesMut;
     use proptest::prelude::*;
 
-    use crate::base::id::VnodeId;
-    use crate::base::wire::WireWrite;
-    use crate::peer::message::tests::{OwnedTestMessage, any_message};
+    use crate::message::tests::{OwnedTestMessage, any_message};
+    use kvorum_base::id::VnodeId;
+    use kvorum_base::wire::WireWrite;
 
     use super::*;
 

@@ -31,12 +31,13 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use tokio::io::AsyncReadExt;
 
-use crate::base::id::NodeId;
-use crate::base::limits::GOSSIP_SIZE_MAX;
-use crate::net::stream::{Stream, StreamWriter};
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::task::{Task, TaskThread};
-use crate::runtime::time::{sleep, timeout};
+use kvorum_base::id::NodeId;
+use kvorum_base::limits::GOSSIP_SIZE_MAX;
+use kvorum_net::stream::{Stream, StreamWriter};
+use kvorum_runtime::debug;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::task::{Task, TaskThread};
+use kvorum_runtime::time::{sleep, timeout};
 
 use super::address_book::AddressBook;
 use super::counters::LinkCounter;
@@ -77,7 +78,7 @@ pub enum GossipSendResult {
 
 /// Gossip statistics for one peer.
 #[derive(Debug, Default)]
-pub struct GossipCounters {
+pub(crate) struct GossipCounters {
     /// Messages that the kernel accepted.
     pub sent: LinkCounter,
     /// Messages dropped because the socket was full or there was no connection.
@@ -192,7 +193,7 @@ impl GossipLinks {
 
     /// Gossip statistics for `node`; `None` for non-members and this node itself.
     #[cfg(test)]
-    pub fn counters(&self, node: NodeId) -> Option<Arc<GossipCounters>> {
+    pub(crate) fn counters(&self, node: NodeId) -> Option<Arc<GossipCounters>> {
         Some(Arc::clone(&self.peer(node)?.counters))
     }
 
@@ -322,7 +323,7 @@ async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
                 shared.inbox.on_connection_refused(peer.node);
             }
             Err(reason) => {
-                tracing::debug!(peer = %peer.node, %reason, "gossip connection failed");
+                debug!(peer = %peer.node, %reason, "gossip connection failed");
                 if reason == rejected(RejectReason::UnknownNode) {
                     shared.inbox.on_not_member(peer.node);
                 }

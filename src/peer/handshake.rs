@@ -2,7 +2,7 @@
 //!
 //! It has no timeouts of its own: the caller puts the whole handshake under one deadline.
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::handshake_error::HandshakeError;
 use super::hello::{Acceptor, Initiator};
@@ -12,7 +12,7 @@ use super::socket::PeerSocket;
 
 /// Runs the handshake as the side that connected to `to` for `channel`. Returns the peer's identity
 /// and handshake payload.
-pub async fn initiate(
+pub(crate) async fn initiate(
     socket: &mut PeerSocket,
     me: &HandshakeIdentity,
     to: NodeId,
@@ -70,7 +70,7 @@ impl AuthenticatedPeer {
 }
 
 /// Sends the reason for a rejection, if the other end would understand it. Best effort.
-pub async fn send_rejection(socket: &mut PeerSocket, error: &HandshakeError) {
+pub(crate) async fn send_rejection(socket: &mut PeerSocket, error: &HandshakeError) {
     if let Some(reason) = error.reject_reason() {
         let _ = socket.send_packet(&packet::rejection_packet(reason)).await;
     } else if matches!(error, HandshakeError::Tls(_)) {

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 
-use crate::base::id::NodeId;
-use crate::base::wire::WireError;
-use crate::config::tls::explain::explain;
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::WireError;
+use kvorum_config::tls::explain::explain;
 
 use super::format::{FORMAT, FORMAT_MIN};
 use super::protection::Protection;
@@ -37,7 +37,7 @@ pub enum HandshakeError {
     /// A packet was corrupted in transit.
     BadChecksum,
     /// A packet declares more than
-    /// [`PEER_HELLO_SIZE_MAX`](crate::base::limits::PEER_HELLO_SIZE_MAX) bytes.
+    /// [`PEER_HELLO_SIZE_MAX`](kvorum_base::limits::PEER_HELLO_SIZE_MAX) bytes.
     TooLarge,
     /// A packet is malformed.
     Malformed(WireError),
@@ -213,7 +213,7 @@ impl fmt::Display for RejectReason {
 
 impl HandshakeError {
     /// Whether the error suggests that an intended member, at either end, is misconfigured.
-    pub fn suggests_misconfiguration(&self) -> bool {
+    pub(crate) fn suggests_misconfiguration(&self) -> bool {
         matches!(
             self,
             HandshakeError::UnsupportedFormat { .. }
@@ -229,7 +229,7 @@ impl HandshakeError {
     }
 
     /// The reason to send to the other end; `None` if it would not understand it or is gone.
-    pub fn reject_reason(&self) -> Option<RejectReason> {
+    pub(crate) fn reject_reason(&self) -> Option<RejectReason> {
         Some(match self {
             HandshakeError::UnsupportedFormat { .. } => RejectReason::UnsupportedFormat,
             HandshakeError::WrongCluster => RejectReason::WrongCluster,

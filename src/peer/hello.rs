@@ -27,11 +27,11 @@
 //! enough to act as a member until that one is dropped.
 //!
 //! Invariant: until its proof is verified, a peer costs at most
-//! [`PEER_HELLO_SIZE_MAX`](crate::base::limits::PEER_HELLO_SIZE_MAX) bytes per packet and sees no
+//! [`PEER_HELLO_SIZE_MAX`](kvorum_base::limits::PEER_HELLO_SIZE_MAX) bytes per packet and sees no
 //! payload.
 
-use crate::base::id::{Boot, NodeId};
-use crate::base::wire::{Cursor, WireWrite};
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_base::wire::{Cursor, WireWrite};
 
 use super::format::{FORMAT, FORMAT_MIN};
 use super::handshake_error::HandshakeError;
@@ -207,7 +207,7 @@ impl Initiator {
     }
 
     /// Handles the acceptor's hello.
-    pub fn on_hello(self, packet: &[u8]) -> Result<InitiatorAwaitingProof, HandshakeError> {
+    pub(crate) fn on_hello(self, packet: &[u8]) -> Result<InitiatorAwaitingProof, HandshakeError> {
         let hello = HelloPacket::read(packet)?;
         let remote = hello.check(&self.me)?;
         if remote.node != self.to {
@@ -233,12 +233,15 @@ pub struct InitiatorAwaitingProof {
 
 impl InitiatorAwaitingProof {
     /// The packet to send second: our proof and payload.
-    pub fn proof(&self, payload: &[u8]) -> Vec<u8> {
+    pub(crate) fn proof(&self, payload: &[u8]) -> Vec<u8> {
         self.transcript.prove(HandshakeRole::Initiator, payload)
     }
 
     /// Verifies the acceptor's proof. Returns its identity and payload.
-    pub fn on_proof(mut self, packet: &[u8]) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
+    pub(crate) fn on_proof(
+        mut self,
+        packet: &[u8],
+    ) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
         let payload = self.transcript.verify(HandshakeRole::Acceptor, packet)?;
         Ok((self.remote, payload))
     }
@@ -253,7 +256,7 @@ pub struct Acceptor {
 
 impl Acceptor {
     /// Handles the initiator's hello. `nonce` must be fresh and random.
-    pub fn on_hello(
+    pub(crate) fn on_hello(
         me: &HandshakeIdentity,
         is_allowed: impl FnOnce(&RemoteIdentity) -> bool,
         nonce: [u8; 32],
@@ -285,7 +288,10 @@ impl Acceptor {
     }
 
     /// Verifies the initiator's proof. Returns its identity and payload.
-    pub fn on_proof(&mut self, packet: &[u8]) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
+    pub(crate) fn on_proof(
+        &mut self,
+        packet: &[u8],
+    ) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
         let payload = self.transcript.verify(HandshakeRole::Initiator, packet)?;
         Ok((self.remote, payload))
     }
@@ -296,7 +302,7 @@ impl Acceptor {
     }
 
     /// The packet to send last: our proof and payload. It completes the handshake.
-    pub fn proof(&self, payload: &[u8]) -> Vec<u8> {
+    pub(crate) fn proof(&self, payload: &[u8]) -> Vec<u8> {
         self.transcript.prove(HandshakeRole::Acceptor, payload)
     }
 }
@@ -305,10 +311,10 @@ impl Acceptor {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::config::tls::PeerEncryption::{self, Off, Prefer, Require};
-    use crate::peer::handshake_error::REJECT_REASONS;
-    use crate::peer::packet::{CRC_SIZE, PACKET_HEADER_SIZE, packet_size, rejection_packet};
-    use crate::peer::protection::ProtectionPolicy;
+    use crate::handshake_error::REJECT_REASONS;
+    use crate::packet::{CRC_SIZE, PACKET_HEADER_SIZE, packet_size, rejection_packet};
+    use crate::protection::ProtectionPolicy;
+    use kvorum_config::tls::PeerEncryption::{self, Off, Prefer, Require};
 
     use super::*;
 

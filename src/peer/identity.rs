@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::base::id::{Boot, NodeId};
-use crate::base::wire::{Cursor, WireError};
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_base::wire::{Cursor, WireError};
 
 use super::protection::{ChannelBinding, Protection};
 
@@ -25,7 +25,7 @@ pub struct ProofKey(pub(super) [u8; 32]);
 
 impl ProofKey {
     /// Derives the key from `secret`.
-    pub fn from_secret(secret: &[u8]) -> ProofKey {
+    pub(crate) fn from_secret(secret: &[u8]) -> ProofKey {
         ProofKey(blake3::derive_key("kvorum 2026 proof between peers", secret))
     }
 }

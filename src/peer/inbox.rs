@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use crate::base::id::{Boot, NodeId};
+use kvorum_base::id::{Boot, NodeId};
 
 use super::address_book::AddressHint;
 use super::frame::MessageBatch;

@@ -18,10 +18,11 @@ use std::{fmt, io};
 
 use tokio::sync::watch;
 
-use crate::base::id::NodeId;
-use crate::runtime::lock::Mutex;
-use crate::storage::node_state::NodeState;
-use crate::storage::node_state::peer_keys::PeerKeys;
+use kvorum_base::id::NodeId;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::{error, info, warn};
+use kvorum_storage::node_state::NodeState;
+use kvorum_storage::node_state::peer_keys::PeerKeys;
 
 use super::identity::ProofKey;
 use super::options::ClusterSecret;
@@ -117,7 +118,7 @@ impl Keyring {
         let mut keys = self.keys.lock();
         if key.0 == ProofKey::from_secret(&keys.own).0 && keys.previous.remove(&peer).is_some() {
             self.store(&keys);
-            tracing::info!(%peer, "peer proved the current password; its previous key is revoked");
+            info!(%peer, "peer proved the current password; its previous key is revoked");
         }
     }
 
@@ -148,7 +149,7 @@ impl Keyring {
         if let Some(Err(error)) =
             self.node_state.as_ref().map(|node_state| node_state.store_peer_keys(keys))
         {
-            tracing::error!(%error, "cannot store peer keys; a restart accepts the old ones again");
+            error!(%error, "cannot store peer keys; a restart accepts the old ones again");
         }
     }
 }
@@ -170,7 +171,7 @@ fn rotated(before: &PeerKeys, own: Vec<u8>, peers: &[NodeId]) -> PeerKeys {
 fn warn_of_previous_keys(keys: &PeerKeys) {
     if !keys.previous.is_empty() {
         let peers: Vec<String> = keys.previous.keys().map(ToString::to_string).collect();
-        tracing::warn!(
+        warn!(
             peers = peers.join(","),
             "peers have not proved this node's password yet; until they do, they are accepted \
              with the password they had before, or with none if they had none"

@@ -18,12 +18,13 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::base::id::{Boot, NodeId};
-use crate::net::listener::{Accepted, Listener};
-use crate::net::stream::{Stream, StreamWriter};
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::task::TaskSet;
-use crate::runtime::time::{Instant, sleep, timeout};
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_net::listener::{Accepted, Listener};
+use kvorum_net::stream::{Stream, StreamWriter};
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::task::TaskSet;
+use kvorum_runtime::time::{Instant, sleep, timeout};
+use kvorum_runtime::{debug, info, warn};
 
 use super::address_book::{AddressBook, AddressHint};
 use super::counters::{LinkCounter, PeerCounters};
@@ -254,7 +255,7 @@ impl LinksShared {
     /// Reads and writes a link until it is down. Returns whether anything was received.
     async fn run(&self, link: ActiveLink, socket: PeerSocket) -> bool {
         let (slot, binding) = (link.slot(), socket.binding);
-        tracing::info!(peer = %slot.node, encryption = %binding.protection.name(), "link up");
+        info!(peer = %slot.node, encryption = %binding.protection.name(), "link up");
         let bytes_before = slot.counters.bytes_in.read();
         let Stream { reader: mut reading, writer: writing } = socket.stream;
         // Sets, because they abort their tasks however this one ends.
@@ -279,7 +280,7 @@ impl LinksShared {
         if reason == DownReason::ClosedLocally {
             let _ = timeout(CLOSE_FLUSH_TIMEOUT, writer.wait_for_at_most(0)).await;
         }
-        tracing::info!(peer = %slot.node, %reason, "link down");
+        info!(peer = %slot.node, %reason, "link down");
         link.outbox.close(reason);
         slot.counters.bytes_in.read() > bytes_before
     }
@@ -321,7 +322,7 @@ async fn connect_loop(shared: Arc<LinksShared>, slot: Arc<LinkSlot>) {
                 let may_be_starting =
                     reason == DownReason::ConnectionRefused && started.elapsed() < START_GRACE;
                 if !may_be_starting && std::mem::take(&mut is_unlogged) {
-                    tracing::warn!(peer = %slot.node, at = shared.addresses.primary(slot.node), %reason, "cannot connect to peer");
+                    warn!(peer = %slot.node, at = shared.addresses.primary(slot.node), %reason, "cannot connect to peer");
                 }
                 shared.inbox.on_unreachable(slot.node, &reason);
             }
@@ -415,7 +416,7 @@ async fn accept_loop(shared: Arc<LinksShared>, listener: Listener) {
         };
         let Ok(permit) = Arc::clone(&shared.handshake_permits).try_acquire_owned() else {
             shared.rejected_connections.add(1);
-            tracing::debug!(%from, "too many pending handshakes; connection dropped");
+            debug!(%from, "too many pending handshakes; connection dropped");
             continue;
         };
         let mut tasks = shared.tasks.lock();
@@ -467,9 +468,9 @@ async fn accept(
             if error.suggests_misconfiguration() && shared.should_log_rejection() {
                 let who = claimed_node
                     .map_or_else(|| "a node".to_owned(), |node: NodeId| node.to_string());
-                tracing::warn!(%from, %error, "connection from {who} was rejected");
+                warn!(%from, %error, "connection from {who} was rejected");
             } else {
-                tracing::debug!(%from, %error, "incoming peer connection rejected");
+                debug!(%from, %error, "incoming peer connection rejected");
             }
             let _ =
                 timeout(CLOSE_FLUSH_TIMEOUT, handshake::send_rejection(&mut socket, &error)).await;

@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::OwnedMutexGuard;
 
-use crate::base::id::{Boot, NodeId};
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Instant;
 
 use super::counters::PeerCounters;
 use super::handshake_error::HandshakeError;
@@ -28,7 +28,7 @@ use super::protection::Protection;
 use super::state::{DownReason, LinkState};
 
 /// The exclusive right to run a link for one peer.
-pub type SlotGuard = OwnedMutexGuard<()>;
+pub(crate) type SlotGuard = OwnedMutexGuard<()>;
 
 #[derive(Debug)]
 struct LinkSlotState {
@@ -55,7 +55,7 @@ impl LinkSlotState {
 
 /// The slot for one peer's link, occupied or not.
 #[derive(Debug)]
-pub struct LinkSlot {
+pub(crate) struct LinkSlot {
     /// The peer.
     pub node: NodeId,
     /// Statistics of its links.
@@ -67,7 +67,7 @@ pub struct LinkSlot {
 
 impl LinkSlot {
     /// An empty slot for `node`.
-    pub fn new(node: NodeId) -> LinkSlot {
+    pub(crate) fn new(node: NodeId) -> LinkSlot {
         let state = LinkState::Down { reason: DownReason::Untried, since: Instant::now() };
         let protection = Protection::Plain;
         let inner =
@@ -82,22 +82,22 @@ impl LinkSlot {
     }
 
     /// Whether there is a link.
-    pub fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.up.load(Ordering::Acquire)
     }
 
     /// The link's state, and since when.
-    pub fn state(&self) -> LinkState {
+    pub(crate) fn state(&self) -> LinkState {
         self.inner.lock().state.clone()
     }
 
     /// What protects the link, while there is one.
-    pub fn protection(&self) -> Option<Protection> {
+    pub(crate) fn protection(&self) -> Option<Protection> {
         self.is_up().then(|| self.inner.lock().protection)
     }
 
     /// The link's outbox, while there is one.
-    pub fn outbox(&self) -> Option<Arc<Outbox>> {
+    pub(crate) fn outbox(&self) -> Option<Arc<Outbox>> {
         if !self.is_up() {
             return None;
         }
@@ -106,7 +106,7 @@ impl LinkSlot {
 
     /// Records a failed attempt. Returns whether the reason changed, so that repeated failures are
     /// logged once.
-    pub fn record_failed_attempt(&self, reason: &DownReason) -> bool {
+    pub(crate) fn record_failed_attempt(&self, reason: &DownReason) -> bool {
         self.counters.attempts_failed.add(1);
         let mut inner = self.inner.lock();
         match &mut inner.state {
@@ -119,7 +119,7 @@ impl LinkSlot {
     }
 
     /// Closes the current link, if any, with a goodbye, and admits no more links.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let outbox = {
             let mut inner = self.inner.lock();
             inner.stopped = true;
@@ -131,12 +131,12 @@ impl LinkSlot {
     }
 
     /// Whether the slot admits no more links.
-    pub fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.inner.lock().stopped
     }
 
     /// Waits until the current link is gone and the handler has been notified.
-    pub async fn wait_until_empty(&self) {
+    pub(crate) async fn wait_until_empty(&self) {
         drop(self.ownership.lock().await);
     }
 
@@ -145,14 +145,14 @@ impl LinkSlot {
     ///
     /// # Errors
     /// [`HandshakeError::DuplicateNode`].
-    pub fn check_duplicate(&self, remote: &RemoteIdentity) -> Result<(), HandshakeError> {
+    pub(crate) fn check_duplicate(&self, remote: &RemoteIdentity) -> Result<(), HandshakeError> {
         self.inner.lock().check_duplicate(remote)
     }
 
     /// Waits until the authenticated `remote` may take the slot. Its older link is closed: a
     /// process reconnects only after losing its link, and a newer incarnation supersedes an older
     /// one. The link of another running process with the same id is left alone.
-    pub async fn admit(&self, remote: &RemoteIdentity) -> Result<SlotGuard, HandshakeError> {
+    pub(crate) async fn admit(&self, remote: &RemoteIdentity) -> Result<SlotGuard, HandshakeError> {
         let old = {
             let inner = self.inner.lock();
             inner.check_duplicate(remote)?;
@@ -165,7 +165,7 @@ impl LinkSlot {
     }
 
     /// Occupies the slot, if the handler accepts the link.
-    pub fn activate(
+    pub(crate) fn activate(
         self: &Arc<Self>,
         guard: SlotGuard,
         remote: &RemoteIdentity,
@@ -209,7 +209,7 @@ impl LinkSlot {
 }
 
 /// An established link. Dropping it closes the link and notifies the handler.
-pub struct ActiveLink {
+pub(crate) struct ActiveLink {
     slot: Arc<LinkSlot>,
     /// The link's outbox.
     pub outbox: Arc<Outbox>,
@@ -220,12 +220,12 @@ pub struct ActiveLink {
 
 impl ActiveLink {
     /// The slot that this link occupies.
-    pub fn slot(&self) -> &Arc<LinkSlot> {
+    pub(crate) fn slot(&self) -> &Arc<LinkSlot> {
         &self.slot
     }
 
     /// The handler for its messages.
-    pub fn inbox(&self) -> &dyn PeerHandler {
+    pub(crate) fn inbox(&self) -> &dyn PeerHandler {
         &*self.inbox
     }
 }

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
-use crate::base::id::{Boot, NodeId};
-use crate::config::tls::peer::PeerTlsConfig;
-use crate::runtime::host;
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_config::tls::peer::PeerTlsConfig;
+use kvorum_runtime::host;
 
 use super::encryption::LinkEncryption;
 use super::identity::{ClusterNameHash, HandshakeIdentity, ProofKey};

@@ -13,12 +13,12 @@
 
 use bytes::BytesMut;
 
-use crate::base::hash::Digest;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// Bytes before the kind: the frame's size.
-pub const SIZE_PREFIX: usize = 4;
+pub(crate) const SIZE_PREFIX: usize = 4;
 
 /// Largest size prefix, kind and fixed fields of any message ([`Message::Check`]'s 32 bytes fit).
 const HEADER_SIZE_MAX: usize = 48;
@@ -215,7 +215,7 @@ pub enum CheckResponse<'a> {
     /// The replica has this record instead; empty if it has nothing.
     Differs(&'a [u8]),
     /// The replica has a different, large entry; this is its encoded summary
-    /// ([`crate::causality::summary::EntrySummary`]).
+    /// (`causality::summary::EntrySummary`).
     Summary(&'a [u8]),
     /// The replica is recovering: its response does not count toward any quorum.
     NotQuorumEligible,
@@ -333,20 +333,20 @@ pub enum Message<'a> {
         id: u64,
         /// As in `Put`.
         vnode: VnodeId,
-        /// The sender's encoded [watermark](crate::causality::watermark) for the vnode. One with
+        /// The sender's encoded watermark for the vnode. One with
         /// authors has a size prefix, and a message kind of its own.
         gc_watermark: &'a [u8],
         /// As in `Put`.
         record: &'a [u8],
     },
     /// A message about the GC watermarks of the sender's vnodes
-    /// ([`crate::anti_entropy::gc_watermark::WatermarkMessage`]). The first release does not
+    /// (`anti_entropy::gc_watermark::WatermarkMessage`). The first release does not
     /// support it.
     GcWatermarks {
         /// The encoded message.
         body: &'a [u8],
     },
-    /// A [`crate::anti_entropy::author_progress::ProgressReport`]. Sent only to peers that support
+    /// A `anti_entropy::author_progress::ProgressReport`. Sent only to peers that support
     /// author watermarks.
     AuthorProgress {
         /// The encoded report.
@@ -357,14 +357,14 @@ pub enum Message<'a> {
         /// For each, its vnode in two bytes and its hash in eight.
         reads: &'a [u8],
     },
-    /// The sender's [fork](crate::membership::lineage). Sent only to peers that have a lineage.
+    /// The sender's fork. Sent only to peers that have a lineage.
     Fork {
         /// The fork.
         fork: u64,
         /// Whether the sender has started it just now.
         is_new: bool,
     },
-    /// The [resume points](crate::membership::resume_points) that the sender knows. Sent only to
+    /// The resume points that the sender knows. Sent only to
     /// peers that have a lineage.
     ResumePoints {
         /// The encoded points.
@@ -485,16 +485,16 @@ pub enum Message<'a> {
     /// The sender's topology document; if empty, a request for the receiver's. Sent only to peers
     /// that have requested it or have reported knowing of a later one.
     Topology {
-        /// The document ([`crate::ring::topology`]).
+        /// The document (`ring::topology`).
         body: &'a [u8],
     },
-    /// A message for the metadata Raft group ([`crate::meta::message`]). Sent only to peers that
+    /// A message for the metadata Raft group (`meta::message`). Sent only to peers that
     /// support it.
     Meta {
         /// The encoded message.
         body: &'a [u8],
     },
-    /// A [`crate::coordinator::region_report::RegionMessage`]. Sent only to peers that support it.
+    /// A `coordinator::region_report::RegionMessage`. Sent only to peers that support it.
     Region {
         /// The encoded message.
         body: &'a [u8],
@@ -854,7 +854,7 @@ pub(super) fn decode_rep(frame: &[u8]) -> Option<(VnodeId, &[u8])> {
 
 /// What precedes a record of `size` bytes in the frame of a [`Message::Rep`].
 #[inline]
-pub(crate) fn rep_header(vnode: VnodeId, size: usize) -> [u8; 7] {
+pub fn rep_header(vnode: VnodeId, size: usize) -> [u8; 7] {
     let ([a, b, c, d], [low, high]) = (frame_size(3 + size), vnode.0.to_le_bytes());
     [a, b, c, d, kind::REP, low, high]
 }
@@ -903,7 +903,7 @@ fn read_final_u64(mut cursor: Cursor<'_>) -> Result<u64, WireError> {
 /// Appends a [`Message::FwdReply`] frame. `fill` writes the reply in place and returns the status,
 /// so that the reply is encoded once, directly into the send buffer.
 #[cfg(test)]
-pub fn encode_fwd_reply_with(
+pub(crate) fn encode_fwd_reply_with(
     out: &mut BytesMut,
     id: u64,
     fill: impl FnOnce(&mut BytesMut) -> FwdStatus,

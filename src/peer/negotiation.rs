@@ -14,11 +14,11 @@ use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
 use tokio::io::AsyncReadExt;
 
-use crate::base::id::NodeId;
-use crate::config::tls::peer::{CERTIFICATE_PROTOCOL, TEMPORARY_KEY_PROTOCOL};
-use crate::net::stream::Stream;
-use crate::net::tls_session::{TlsSession, invalid};
-use crate::runtime::time::timeout;
+use kvorum_base::id::NodeId;
+use kvorum_config::tls::peer::{CERTIFICATE_PROTOCOL, TEMPORARY_KEY_PROTOCOL};
+use kvorum_net::stream::Stream;
+use kvorum_net::tls_session::{TlsSession, invalid};
+use kvorum_runtime::time::timeout;
 
 use super::handshake_error::HandshakeError;
 use super::local_identity::LocalIdentity;

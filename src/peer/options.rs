@@ -5,9 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::{Boot, NodeId};
-use crate::base::limits::PEER_FRAME_SIZE_MAX;
-use crate::net::resolver::Resolver;
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
+use kvorum_net::resolver::Resolver;
 
 use super::encryption::LinkEncryption;
 use super::keyring::Keyring;

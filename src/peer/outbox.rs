@@ -27,10 +27,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 
-use crate::base::time::MonotonicMs;
-use crate::handoff::rate_control;
-use crate::runtime::lock::{Mutex, MutexGuard};
-use crate::runtime::time::Instant;
+use kvorum_base::time::MonotonicMs;
+use kvorum_handoff::rate_control;
+use kvorum_runtime::lock::{Mutex, MutexGuard};
+use kvorum_runtime::time::Instant;
 
 use super::frame;
 use super::message::Message;
@@ -465,7 +465,7 @@ impl Outbox {
 
     /// Changes appended so far: the stream sequence number of the last one.
     #[cfg(test)]
-    pub fn last_seq(&self) -> u64 {
+    pub(crate) fn last_seq(&self) -> u64 {
         self.with_stream(|stream| stream.appended()).unwrap_or(0)
     }
 
@@ -482,7 +482,7 @@ impl Outbox {
 
     /// Sends a goodbye and closes the link in one step, because the peer closes it on receiving the
     /// goodbye.
-    pub fn close_gracefully(&self) {
+    pub(crate) fn close_gracefully(&self) {
         let mut goodbye = BytesMut::new();
         Message::Goodbye.encode(&mut goodbye);
         let mut queue = self.queue.lock();
@@ -577,7 +577,7 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::id::VnodeId;
+    use kvorum_base::id::VnodeId;
 
     use super::*;
 

@@ -4,20 +4,20 @@
 //!   | "KVPR" | kind u8 | size of the body u16 | body | crc32 of all before u32 |
 //! ```
 
-use crate::base::limits::PEER_HELLO_SIZE_MAX;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::limits::PEER_HELLO_SIZE_MAX;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::handshake_error::{HandshakeError, RejectReason};
 
 /// Bytes before a packet's body.
-pub const PACKET_HEADER_SIZE: usize = 7;
+pub(crate) const PACKET_HEADER_SIZE: usize = 7;
 
 const MAGIC: [u8; 4] = *b"KVPR";
 pub(super) const CRC_SIZE: usize = 4;
 pub(super) const PROOF_SIZE: usize = 32;
 
 /// Maximum handshake payload, in bytes.
-pub const HANDSHAKE_PAYLOAD_MAX: usize =
+pub(crate) const HANDSHAKE_PAYLOAD_MAX: usize =
     PEER_HELLO_SIZE_MAX - PACKET_HEADER_SIZE - CRC_SIZE - PROOF_SIZE;
 
 /// The type of a handshake packet.
@@ -39,7 +39,7 @@ impl PacketKind {
 }
 
 /// The total size of the packet that starts with `header`; at most [`PEER_HELLO_SIZE_MAX`] bytes.
-pub fn packet_size(header: &[u8; PACKET_HEADER_SIZE]) -> Result<usize, HandshakeError> {
+pub(crate) fn packet_size(header: &[u8; PACKET_HEADER_SIZE]) -> Result<usize, HandshakeError> {
     if header[..4] != MAGIC {
         return Err(HandshakeError::WrongMagic);
     }
@@ -85,6 +85,6 @@ pub(super) fn body_of(expected: PacketKind, packet: &[u8]) -> Result<&[u8], Hand
 }
 
 /// Builds a rejection packet.
-pub fn rejection_packet(reason: RejectReason) -> Vec<u8> {
+pub(crate) fn rejection_packet(reason: RejectReason) -> Vec<u8> {
     packet(PacketKind::Rejection, &[reason.code()])
 }

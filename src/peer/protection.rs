@@ -4,7 +4,7 @@
 //! the connection. An attacker can close connections too. So each hello states its sender's best
 //! offer, the proofs cover the hellos, and a link with less than both ends offer is rejected.
 
-use crate::config::tls::PeerEncryption;
+use kvorum_config::tls::PeerEncryption;
 
 use super::handshake_error::HandshakeError;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::runtime::time::timeout;
+use kvorum_runtime::time::timeout;
 
 /// How often a waiter rechecks without being woken, since the peer may also be declared dead.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);

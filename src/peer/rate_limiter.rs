@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use crate::base::time::MonotonicMs;
-use crate::handoff::rate_control::{Options, RateController};
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
+use kvorum_base::time::MonotonicMs;
+use kvorum_handoff::rate_control::{Options, RateController};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Instant;
 
 use super::queue_depth::QueueDepth;
 
@@ -38,7 +38,7 @@ impl PeerRateLimiter {
         MonotonicMs(self.started_at.elapsed().as_millis() as u64)
     }
 
-    /// How much may be sent now, in units of [`crate::handoff::rate_control::cost`].
+    /// How much may be sent now, in units of [`kvorum_handoff::rate_control::cost`].
     pub fn allowance(&self) -> usize {
         self.controller.lock().allowance(self.now())
     }

@@ -10,10 +10,10 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 use tokio::io::AsyncReadExt;
 
-use crate::base::id::NodeId;
-use crate::net::stream::StreamReader;
-use crate::runtime::task::yield_now;
-use crate::runtime::time::{Instant, Ticker};
+use kvorum_base::id::NodeId;
+use kvorum_net::stream::StreamReader;
+use kvorum_runtime::task::yield_now;
+use kvorum_runtime::time::{Instant, Ticker};
 
 use super::counters::PeerCounters;
 use super::frame::{self, MessageBatch};

@@ -4,7 +4,7 @@
 //! second of the link's throughput in flight. The rest waits in the backlog, where requests and
 //! acknowledgements overtake it, and where it can be dropped in favour of an exchange.
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
 const BYTES_MIN: usize = 64 << 10;
 const BYTES_INITIAL: usize = 512 << 10;

@@ -2,7 +2,7 @@
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::net::stream::Stream;
+use kvorum_net::stream::Stream;
 
 use super::handshake_error::HandshakeError;
 use super::packet::{self, PACKET_HEADER_SIZE};

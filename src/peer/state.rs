@@ -3,8 +3,8 @@
 use std::fmt;
 use std::io::ErrorKind;
 
-use crate::base::id::Boot;
-use crate::runtime::time::Instant;
+use kvorum_base::id::Boot;
+use kvorum_runtime::time::Instant;
 
 use super::frame::FrameError;
 use super::handshake_error::HandshakeError;

@@ -42,9 +42,9 @@ use std::mem;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::base::time::MonotonicMs;
-use crate::handoff::rate_control;
-use crate::value::record::is_slow_to_merge;
+use kvorum_base::time::MonotonicMs;
+use kvorum_handoff::rate_control;
+use kvorum_value::record::is_slow_to_merge;
 
 use super::frame::FrameIter;
 use super::message::{Message, decode_rep, is_rep};
@@ -55,7 +55,7 @@ use super::send_window::SendWindow;
 pub const CHUNK_SIZE: usize = 64 << 10;
 
 /// Maximum unacknowledged bytes of resent changes or of parts, regardless of the rate limit.
-pub const RESUME_WINDOW_BYTES: usize = 512 << 10;
+pub(crate) const RESUME_WINDOW_BYTES: usize = 512 << 10;
 
 /// The buffers that the writer gets at a time.
 pub type SendBuffers = SmallVec<[Bytes; 4]>;
@@ -280,26 +280,26 @@ impl ReplicationStream {
     }
 
     /// Whether anything is waiting to be sent for the first time.
-    pub fn has_unsent(&self) -> bool {
+    pub(crate) fn has_unsent(&self) -> bool {
         let is_any = !self.ready.is_empty() || !self.open.is_empty();
         is_any || !self.control_frames.is_empty() || !self.parts.is_empty()
     }
 
     /// Bytes of the buffers that contain unacknowledged changes.
-    pub fn unacked_bytes(&self) -> usize {
+    pub(crate) fn unacked_bytes(&self) -> usize {
         self.retained_bytes + self.ready_bytes + self.open.len()
     }
 
     /// The buffer for appending frames in place while [`ReplicationStream::is_live`], with room for
     /// `size` bytes. Afterwards, report the number of changes with
     /// [`ReplicationStream::commit_appended`].
-    pub fn append_buffer(&mut self, size: usize) -> &mut BytesMut {
+    pub(crate) fn append_buffer(&mut self, size: usize) -> &mut BytesMut {
         self.reserve(size);
         &mut self.open
     }
 
     /// Whether an acknowledgement would allow more to be sent.
-    pub fn waits_for_acknowledgement(&self) -> bool {
+    pub(crate) fn waits_for_acknowledgement(&self) -> bool {
         !self.is_live() || !self.parts.is_empty()
     }
 
@@ -310,7 +310,7 @@ impl ReplicationStream {
 
     /// Records that `change_count` of the frames appended through
     /// [`ReplicationStream::append_buffer`] are changes.
-    pub fn commit_appended(&mut self, change_count: u64) -> u64 {
+    pub(crate) fn commit_appended(&mut self, change_count: u64) -> u64 {
         self.appended += change_count;
         self.enforce_size_limit();
         self.appended
@@ -350,7 +350,7 @@ impl ReplicationStream {
     /// Call before appending changes. If the window is full or the stream is held, they will queue,
     /// and later frames of other kinds will overtake them.
     #[inline]
-    pub fn check_window(&mut self) {
+    pub(crate) fn check_window(&mut self) {
         let is_full =
             |window: SendWindow| self.unacked_bytes() + self.in_flight_bytes > window.bytes();
         if (self.held_after.is_some() || self.window.is_some_and(is_full)) && self.is_live() {
@@ -385,7 +385,7 @@ impl ReplicationStream {
     }
 
     /// Appends frames like [`ReplicationStream::append_buffer`], but without copying large changes.
-    pub fn append_owned(&mut self, frames: impl Into<Bytes>) -> u64 {
+    pub(crate) fn append_owned(&mut self, frames: impl Into<Bytes>) -> u64 {
         let frames: Bytes = frames.into();
         // A slice keeps all of `frames` in memory, so slices pay only if they are most of them.
         let long_bytes: usize =
@@ -747,12 +747,12 @@ impl ReplicationStream {
 
     /// The last unacknowledged change resent on this link (0 if none), and the total cost of
     /// everything ever resent.
-    pub fn resent(&self) -> (u64, u64) {
+    pub(crate) fn resent(&self) -> (u64, u64) {
         (self.in_flight.back().map_or(0, |&(last, _)| last), self.resent)
     }
 
     /// Whether a larger allowance would release more data at once.
-    pub fn waits_for_allowance(&self) -> bool {
+    pub(crate) fn waits_for_allowance(&self) -> bool {
         self.is_resending() && self.in_flight_bytes < self.window_bytes()
     }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use tokio::io::AsyncWriteExt;
 
-use crate::net::stream::StreamWriter;
-use crate::runtime::task::yield_now;
-use crate::runtime::time::{Instant, timeout};
+use kvorum_net::stream::StreamWriter;
+use kvorum_runtime::task::yield_now;
+use kvorum_runtime::time::{Instant, timeout};
 
 use super::counters::PeerCounters;
 use super::frame::{self, EnvelopeSplitter, HEADER_SIZE};

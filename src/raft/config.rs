@@ -12,7 +12,7 @@ use std::iter;
 
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 /// The members of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -70,7 +70,11 @@ impl RaftConfig {
 
     /// The next configuration towards these members: joint if the voters differ.
     #[must_use]
-    pub fn enter_joint(&self, voters: BTreeSet<NodeId>, learners: BTreeSet<NodeId>) -> RaftConfig {
+    pub(crate) fn enter_joint(
+        &self,
+        voters: BTreeSet<NodeId>,
+        learners: BTreeSet<NodeId>,
+    ) -> RaftConfig {
         let is_same = voters == self.voters;
         let outgoing = if is_same { BTreeSet::new() } else { self.voters.clone() };
         RaftConfig { voters, outgoing, learners }
@@ -78,7 +82,7 @@ impl RaftConfig {
 
     /// The final configuration, without the old voters.
     #[must_use]
-    pub fn leave_joint(&self) -> RaftConfig {
+    pub(crate) fn leave_joint(&self) -> RaftConfig {
         RaftConfig { outgoing: BTreeSet::new(), ..self.clone() }
     }
 }

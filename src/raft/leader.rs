@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
 
 use super::log::{EntryPayload, LogEntry, LogId, LogIndex};
 use super::message::RaftRpc;

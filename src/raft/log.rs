@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::config::RaftConfig;
 
@@ -161,7 +161,7 @@ impl RaftLog {
     }
 
     /// The last index before `index` that has a different term, or the end of the snapshot.
-    pub fn before_term_of(&self, index: LogIndex) -> LogIndex {
+    pub(crate) fn before_term_of(&self, index: LogIndex) -> LogIndex {
         let term = self.term_at(index);
         let mut at = index;
         while at > self.snapshot.last.index && self.term_at(at) == term {
@@ -178,7 +178,7 @@ impl RaftLog {
     }
 
     /// Whether `node` is a voter in the configuration at `index` or in any later one.
-    pub fn is_voter_since(&self, index: LogIndex, node: NodeId) -> bool {
+    pub(crate) fn is_voter_since(&self, index: LogIndex, node: NodeId) -> bool {
         let config_at = |index: LogIndex| self.entry(index)?.payload.members();
         let before = self.members.partition_point(|config_at| *config_at <= index);
         let at = before.checked_sub(1).and_then(|at| config_at(self.members[at]));
@@ -220,7 +220,7 @@ impl RaftLog {
     }
 
     /// Removes the entries after `index`.
-    pub fn truncate_after(&mut self, index: LogIndex) {
+    pub(crate) fn truncate_after(&mut self, index: LogIndex) {
         let keep = self.position(index.next()).unwrap_or_default();
         self.entries.truncate(keep);
         self.members.retain(|at| *at <= index);

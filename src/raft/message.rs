@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::config::RaftConfig;
 use super::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftSnapshot, Term};

@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
 use super::log::{LogEntry, LogId, LogIndex, Term};
 

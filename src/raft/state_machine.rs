@@ -13,9 +13,10 @@ use std::mem;
 
 use bytes::Bytes;
 
-use crate::base::id::NodeId;
-use crate::base::rng::SplitMix64;
-use crate::base::time::MonotonicMs;
+use kvorum_base::id::NodeId;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::threshold::Threshold;
+use kvorum_base::time::MonotonicMs;
 
 use super::config::RaftConfig;
 use super::leader::{APPEND_SIZE, LeaderState};
@@ -177,7 +178,7 @@ impl Raft {
             rng: SplitMix64::new(seed),
             hard_state,
             storage: LogStorage::default(),
-            append_size: if cfg!(test) { 20 } else { APPEND_SIZE },
+            append_size: Threshold { product: APPEND_SIZE, tests: 20 }.get(),
             durable: log.last().index,
             committed: log.snapshot().last.index,
             ack: PendingAck::default(),

@@ -16,9 +16,9 @@ use redis_protocol::resp3::decode::complete::decode_range as decode3;
 use redis_protocol::resp3::types::RangeFrame as Frame3;
 use smallvec::SmallVec;
 
-use crate::base::limits::{INLINE_SIZE_MAX, VALUE_SIZE_MAX};
-use crate::resp::reply::Protocol;
-use crate::resp::value::RespValue;
+use crate::reply::Protocol;
+use crate::value::RespValue;
+use kvorum_base::limits::{INLINE_SIZE_MAX, VALUE_SIZE_MAX};
 
 /// Maximum nesting depth of collections.
 pub const DEPTH_MAX: usize = 64;
@@ -254,8 +254,8 @@ fn from_resp3(frame: &Bytes, range: Frame3) -> Result<RespValue, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::reply::Reply;
-    use crate::resp::value::encode;
+    use crate::reply::Reply;
+    use crate::value::encode;
     use proptest::prelude::*;
 
     const BOTH: [Protocol; 2] = [Protocol::Resp2, Protocol::Resp3];

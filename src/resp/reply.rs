@@ -11,8 +11,9 @@ use std::num::NonZeroU32;
 
 use bytes::BytesMut;
 
-use crate::base::wire::WireWrite;
-use crate::resp::double;
+use crate::double;
+use kvorum_base::unlikely;
+use kvorum_base::wire::WireWrite;
 
 /// Space for a tag, the longest integer and a line end.
 const HEADER_SIZE_MAX: usize = 24;
@@ -38,7 +39,7 @@ pub struct Reply {
     /// The protocol in which they are encoded.
     pub protocol: Protocol,
     /// Beyond this size, strings may be left out, so the caller must discard a longer reply.
-    pub(crate) size_max: Option<NonZeroU32>,
+    pub size_max: Option<NonZeroU32>,
 }
 
 impl Reply {
@@ -48,7 +49,7 @@ impl Reply {
     }
 
     /// Whether it has outgrown its `size_max`.
-    pub(crate) fn is_too_large(&self) -> bool {
+    pub fn is_too_large(&self) -> bool {
         self.size_max.is_some_and(|max| self.bytes.len() > max.get() as usize)
     }
 
@@ -99,7 +100,7 @@ impl Reply {
 
     /// `+QUEUED`.
     #[inline]
-    pub(crate) fn queued(&mut self) {
+    pub fn queued(&mut self) {
         self.bytes.put(b"+QUEUED\r\n");
     }
 
@@ -117,7 +118,7 @@ impl Reply {
     }
 
     /// A status line from a script: arbitrary bytes, with line ends replaced by spaces.
-    pub(crate) fn status(&mut self, text: &[u8]) {
+    pub fn status(&mut self, text: &[u8]) {
         self.sanitized_line(b'+', text);
     }
 
@@ -162,7 +163,7 @@ impl Reply {
     }
 
     /// A null array: `*-1` or `_`.
-    pub(crate) fn null_array(&mut self) {
+    pub fn null_array(&mut self) {
         self.bytes.put(if self.is_resp3() { b"_\r\n".as_slice() } else { b"*-1\r\n" });
     }
 
@@ -187,17 +188,17 @@ impl Reply {
     }
 
     /// The header of an out-of-band push (in RESP2 an array).
-    pub(crate) fn push(&mut self, len: usize) {
+    pub fn push(&mut self, len: usize) {
         self.header(if self.is_resp3() { b'>' } else { b'*' }, len as i64);
     }
 
     /// A double (in RESP2 a bulk string), as Redis prints it: see [`double::format`].
-    pub(crate) fn double(&mut self, number: f64) {
+    pub fn double(&mut self, number: f64) {
         self.double_text(&double::format(number));
     }
 
     /// A double that the caller has formatted (in RESP2 a bulk string).
-    pub(crate) fn double_text(&mut self, text: &[u8]) {
+    pub fn double_text(&mut self, text: &[u8]) {
         if self.is_resp3() {
             self.line(b',', text);
         } else {
@@ -207,7 +208,7 @@ impl Reply {
 
     /// A big number, given as its digits (in RESP2 a bulk string). Scripts can pass arbitrary
     /// bytes, so line ends become spaces.
-    pub(crate) fn big_number(&mut self, digits: impl AsRef<[u8]>) {
+    pub fn big_number(&mut self, digits: impl AsRef<[u8]>) {
         let digits = digits.as_ref();
         if self.is_resp3() {
             return self.sanitized_line(b'(', digits);
@@ -222,7 +223,7 @@ impl Reply {
     }
 
     /// A boolean (in RESP2 0 or 1).
-    pub(crate) fn boolean(&mut self, flag: bool) {
+    pub fn boolean(&mut self, flag: bool) {
         if self.is_resp3() {
             self.bytes.put(if flag { b"#t\r\n".as_slice() } else { b"#f\r\n" });
         } else {
@@ -231,13 +232,13 @@ impl Reply {
     }
 
     /// Human-readable text (in RESP2 a bulk string), as `INFO` and `CLIENT LIST` return it.
-    pub(crate) fn verbatim(&mut self, text: &str) {
+    pub fn verbatim(&mut self, text: &str) {
         self.verbatim_as(b"txt", text.as_bytes());
     }
 
     /// A verbatim string with a three-letter format. A format of another length is truncated or
     /// padded with spaces.
-    pub(crate) fn verbatim_as(&mut self, format: &[u8], text: &[u8]) {
+    pub fn verbatim_as(&mut self, format: &[u8], text: &[u8]) {
         if self.is_resp3() {
             self.header(b'=', text.len() as i64 + 4);
             for at in 0..3 {
@@ -278,7 +279,7 @@ fn is_line_end(byte: u8) -> bool {
 }
 
 /// `text` without leading and trailing line ends.
-pub(in crate::resp) fn trim_line_ends(mut text: &[u8]) -> &[u8] {
+pub(crate) fn trim_line_ends(mut text: &[u8]) -> &[u8] {
     while let [first, rest @ ..] = text
         && is_line_end(*first)
     {

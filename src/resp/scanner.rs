@@ -26,11 +26,11 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::limits::{
+use crate::inline::{self, ArgRanges};
+use crate::reply::Reply;
+use kvorum_base::limits::{
     INLINE_SIZE_MAX, QUERY_BUFFER_MAX, REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX,
 };
-use crate::resp::inline::{self, ArgRanges};
-use crate::resp::reply::Reply;
 
 /// Maximum number of arguments before the client has authenticated.
 const UNAUTHENTICATED_ARGUMENTS_MAX: usize = 10;
@@ -79,7 +79,7 @@ impl Default for RequestLimits {
 
 impl RequestLimits {
     /// For a client that still has to authenticate.
-    pub(crate) fn unauthenticated() -> RequestLimits {
+    pub fn unauthenticated() -> RequestLimits {
         RequestLimits { authenticated: false, ..RequestLimits::default() }
     }
 
@@ -130,12 +130,12 @@ pub enum ProtocolError {
 
 impl ProtocolError {
     /// Writes the error reply.
-    pub(crate) fn reply(&self, reply: &mut Reply) {
+    pub fn reply(&self, reply: &mut Reply) {
         reply.error(self.text());
     }
 
     /// The error reply's code and text, in Redis's wording. The offending byte is included raw.
-    pub(crate) fn text(&self) -> Vec<u8> {
+    pub fn text(&self) -> Vec<u8> {
         let mut text = b"ERR Protocol error: ".to_vec();
         text.extend_from_slice(match self {
             ProtocolError::Count => b"invalid multibulk length",
@@ -178,17 +178,17 @@ pub struct ScannedArgs {
 
 impl ScannedArgs {
     /// Whether the request was blank.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
     /// What [`ranges`](ScannedArgs::ranges) point into: the scanned `buffer`, or the inline words.
-    pub(crate) fn source<'b>(&'b self, buffer: &'b [u8]) -> &'b [u8] {
+    pub fn source<'b>(&'b self, buffer: &'b [u8]) -> &'b [u8] {
         if self.inline { &self.text } else { buffer }
     }
 
     /// The arguments' byte ranges in their [`source`](ScannedArgs::source).
-    pub(crate) fn ranges(&self) -> impl ExactSizeIterator<Item = Range<usize>> + '_ {
+    pub fn ranges(&self) -> impl ExactSizeIterator<Item = Range<usize>> + '_ {
         self.ranges.iter().map(|&(start, end)| start as usize..end as usize)
     }
 
@@ -203,7 +203,7 @@ impl ScannedArgs {
     /// Appends the arguments to `slices`; `buffer` is the one that was scanned. (Cheaper than
     /// [`slices`](ScannedArgs::slices) on the hot path: the list is not moved.)
     #[inline]
-    pub(crate) fn fill<'b>(&'b self, buffer: &'b [u8], slices: &mut SmallVec<[&'b [u8]; 8]>) {
+    pub fn fill<'b>(&'b self, buffer: &'b [u8], slices: &mut SmallVec<[&'b [u8]; 8]>) {
         let source = self.source(buffer);
         slices.reserve(self.ranges.len());
         for &(start, end) in &self.ranges {
@@ -284,7 +284,7 @@ impl RequestScanner {
     /// How many bytes to reserve beyond `buffered`: what the current argument lacks, or 0 if
     /// unknown. A declared length is not trusted: the result is capped at the larger of `buffered`
     /// and 64 KiB, so growth is bounded and its cost linear.
-    pub(crate) fn needed(&self, buffered: usize) -> usize {
+    pub fn needed(&self, buffered: usize) -> usize {
         let Some(len) = self.bulk else { return 0 };
         let missing = (self.position + len + 2).saturating_sub(buffered);
         missing.min(buffered.max(NEEDED_STEP))

@@ -20,8 +20,8 @@ use redis_protocol::resp3::types::{
     FrameMap, FrameSet, OwnedFrame as Frame3, Resp3Frame, VerbatimStringFormat,
 };
 
-use crate::resp::double;
-use crate::resp::reply::{Protocol, Reply, trim_line_ends};
+use crate::double;
+use crate::reply::{Protocol, Reply, trim_line_ends};
 
 /// A RESP value.
 #[derive(Clone, PartialEq, Debug)]
@@ -119,7 +119,7 @@ impl RespValue {
     }
 
     /// Whether this is a single value rather than a collection.
-    pub fn is_scalar(&self) -> bool {
+    pub(crate) fn is_scalar(&self) -> bool {
         !matches!(
             self,
             RespValue::Array(_) | RespValue::Map(_) | RespValue::Set(_) | RespValue::Push(_)

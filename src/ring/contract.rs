@@ -6,12 +6,12 @@
 
 use std::fmt;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::limits::REPLICAS_MAX;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::limits::REPLICAS_MAX;
 
 /// The consistency that a keyspace guarantees.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum ConsistencyLevel {
+pub enum ConsistencyLevel {
     /// R + W ≤ N: every side of a network partition keeps serving; the sides merge afterwards.
     Eventual,
     /// R + W > N: no stale reads; a side without a quorum returns errors.
@@ -22,7 +22,7 @@ pub(crate) enum ConsistencyLevel {
 
 impl ConsistencyLevel {
     /// Its name, as users see it.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             ConsistencyLevel::Eventual => "eventual",
             ConsistencyLevel::Quorum => "quorum",
@@ -31,13 +31,13 @@ impl ConsistencyLevel {
     }
 
     /// The level with this name, in any letter case.
-    pub(crate) fn from_name(name: &[u8]) -> Option<ConsistencyLevel> {
+    pub fn from_name(name: &[u8]) -> Option<ConsistencyLevel> {
         let all = [ConsistencyLevel::Eventual, ConsistencyLevel::Quorum, ConsistencyLevel::Linear];
         all.into_iter().find(|level| name.eq_ignore_ascii_case(level.name().as_bytes()))
     }
 
     /// Its usual R and W for `n` replicas.
-    pub(crate) fn quorums(self, n: usize) -> (usize, usize) {
+    pub fn quorums(self, n: usize) -> (usize, usize) {
         match self {
             ConsistencyLevel::Eventual => (1, n.saturating_sub(1).clamp(1, 2)),
             ConsistencyLevel::Quorum => (n - n / 2, n / 2 + 1),
@@ -139,19 +139,19 @@ impl Contract {
     }
 
     /// Creates a contract of level `linear`. Any policy but `always` stands for `everysec`.
-    pub(crate) fn linear(n: usize, fsync: FsyncPolicy) -> Result<Contract, ContractError> {
+    pub fn linear(n: usize, fsync: FsyncPolicy) -> Result<Contract, ContractError> {
         let (r, w) = ConsistencyLevel::Linear.quorums(n);
         let fsync = if fsync == FsyncPolicy::Always { fsync } else { FsyncPolicy::Everysec };
         Ok(Contract { linear: Some(fsync), ..Contract::new(n, r, w)? })
     }
 
     /// The fsync policy, if the level is `linear`.
-    pub(crate) const fn linear_fsync(self) -> Option<FsyncPolicy> {
+    pub const fn linear_fsync(self) -> Option<FsyncPolicy> {
         self.linear
     }
 
     /// N, R and W as they are stored and sent.
-    pub(crate) fn to_bytes(self) -> [u8; 3] {
+    pub fn to_bytes(self) -> [u8; 3] {
         let level = match self.linear {
             None => 0,
             Some(FsyncPolicy::Always) => LINEAR_BIT,
@@ -161,7 +161,7 @@ impl Contract {
     }
 
     /// The inverse of [`Contract::to_bytes`].
-    pub(crate) fn from_bytes(bytes @ [n, r, w]: [u8; 3]) -> Option<Contract> {
+    pub fn from_bytes(bytes @ [n, r, w]: [u8; 3]) -> Option<Contract> {
         let contract = match (r & LINEAR_BIT, r & EVERYSEC_BIT) {
             (0, _) => Contract::new(n.into(), r.into(), w.into()),
             (_, 0) => Contract::linear(n.into(), FsyncPolicy::Always),
@@ -171,22 +171,22 @@ impl Contract {
     }
 
     /// The replication factor.
-    pub(crate) const fn n(self) -> usize {
+    pub const fn n(self) -> usize {
         self.n as usize
     }
 
     /// Replicas that a read consults, including the coordinator.
-    pub(crate) const fn r(self) -> usize {
+    pub const fn r(self) -> usize {
         self.r as usize
     }
 
     /// Replicas that must have a write before it is acknowledged, including the coordinator.
-    pub(crate) const fn w(self) -> usize {
+    pub const fn w(self) -> usize {
         self.w as usize
     }
 
     /// The level that follows from the numbers.
-    pub(crate) const fn level(self) -> ConsistencyLevel {
+    pub const fn level(self) -> ConsistencyLevel {
         if self.linear.is_some() {
             ConsistencyLevel::Linear
         } else if self.r + self.w > self.n {
@@ -200,7 +200,7 @@ impl Contract {
     /// contract stays eventual where possible (W is lowered first, then R), so two nodes with the
     /// default keep serving when one is down. A single node has 1, 1, 1.
     #[must_use]
-    pub(crate) fn capped(self, nodes: usize) -> Contract {
+    pub fn capped(self, nodes: usize) -> Contract {
         let n = self.n.min(u8::try_from(nodes.max(1)).unwrap_or(u8::MAX));
         let most = if self.linear.is_some() { majority(n) } else { n };
         let (mut r, mut w) = (self.r.min(most), self.w.min(most));
@@ -212,12 +212,12 @@ impl Contract {
     }
 
     /// Whether each region gets its own N replicas. A single replica has no quorum to share.
-    pub(crate) fn counts_per_region(self) -> bool {
+    pub fn counts_per_region(self) -> bool {
         self.level() == ConsistencyLevel::Eventual || self.n == 1 && self.linear.is_none()
     }
 
     /// Whether R and W overlap and are no more than a majority each.
-    pub(crate) fn is_majority(self) -> bool {
+    pub fn is_majority(self) -> bool {
         self.level() != ConsistencyLevel::Eventual && self.r.max(self.w) <= majority(self.n)
     }
 
@@ -225,7 +225,7 @@ impl Contract {
     /// majorities of N turned into majorities of the existing replicas, so that a minority may
     /// still be down.
     #[must_use]
-    pub(crate) fn scaled(self, nodes: usize) -> Contract {
+    pub fn scaled(self, nodes: usize) -> Contract {
         let Contract { n, r, w, linear } = self.capped(nodes);
         let most = if self.is_majority() { majority(n) } else { n };
         Contract { n, r: r.min(most), w: w.min(most), linear }
@@ -233,7 +233,7 @@ impl Contract {
 }
 
 /// The smallest majority of `copies`.
-pub(crate) const fn majority(copies: u8) -> u8 {
+pub const fn majority(copies: u8) -> u8 {
     copies / 2 + 1
 }
 

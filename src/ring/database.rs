@@ -26,9 +26,10 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::{Slot, VnodeId};
-use crate::base::limits::{SLOTS, VNODES_MAX};
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::{Slot, VnodeId};
+use kvorum_base::limits::{SLOTS, VNODES_MAX};
+use kvorum_base::unlikely;
 
 use super::slot::{slot_of, slots_of, vnode_capacity, vnode_of};
 

@@ -4,8 +4,8 @@
 //! name](super::database) determines the vnode, so a record that arrives late or is replayed from
 //! the log finds its vnode whatever keyspaces exist by then.
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::VnodeId;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::VnodeId;
 
 use super::database::{Database, StoredKey, keyspace_vnode, name_of};
 use super::keyspace_ring::{KeyspaceRing, Ring};

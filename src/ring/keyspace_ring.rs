@@ -16,9 +16,9 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::id::{NodeId, Slot, VnodeId};
-use crate::base::limits::{REPLICAS_MAX, VNODES_MAX};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::{NodeId, Slot, VnodeId};
+use kvorum_base::limits::{REPLICAS_MAX, VNODES_MAX};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::layout::Layout;

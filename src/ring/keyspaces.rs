@@ -18,8 +18,8 @@
 
 use std::fmt;
 
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::keyspace_ring::{KeyspaceRing, Ring, decode_ring};
@@ -28,10 +28,10 @@ use super::region::RegionError;
 
 /// Maximum number of keyspaces besides the default one. Every topology version carries them all to
 /// every node.
-pub const KEYSPACES_MAX: usize = 64;
+pub(crate) const KEYSPACES_MAX: usize = 64;
 
 /// Longest prefix, in bytes.
-pub const PREFIX_SIZE_MAX: usize = 128;
+pub(crate) const PREFIX_SIZE_MAX: usize = 128;
 
 /// Maximum number of previous contracts in force for one keyspace.
 const PREVIOUS_MAX: usize = 8;

@@ -10,7 +10,7 @@
 //! members there are. With up to N members the layout changes without moving data. A keyspace can
 //! have its own layout in any cluster ([`super::keyspace_ring`]).
 
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// What `spread` means for a program written for one Redis, for plans, status and logs.
 pub const SPREAD_RESTRICTS: &str = "transactions, scripts and commands such as RENAME or LMOVE \

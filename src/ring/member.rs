@@ -3,13 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 /// The zone of a member that has none configured.
-pub(crate) const DEFAULT_ZONE: &str = "default";
+pub const DEFAULT_ZONE: &str = "default";
 
 /// The region of a member that has none configured.
-pub(crate) const DEFAULT_REGION: &str = "default";
+pub const DEFAULT_REGION: &str = "default";
 
 /// A host and a port.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -43,7 +43,7 @@ impl FromStr for Address {
 
 /// Where clients and peers reach a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Endpoints {
+pub struct Endpoints {
     /// A name or an IP address.
     pub host: String,
     /// The client (RESP) port.
@@ -54,12 +54,12 @@ pub(crate) struct Endpoints {
 
 impl Endpoints {
     /// The address for peers.
-    pub(crate) fn for_peers(&self) -> Address {
+    pub fn for_peers(&self) -> Address {
         Address { host: self.host.clone(), port: self.peer_port }
     }
 
     /// The address for clients.
-    pub(crate) fn for_clients(&self) -> Address {
+    pub fn for_clients(&self) -> Address {
         Address { host: self.host.clone(), port: self.client_port }
     }
 }
@@ -118,13 +118,13 @@ impl Member {
     }
 
     /// Its host and ports.
-    pub(crate) fn endpoints(&self) -> Endpoints {
+    pub fn endpoints(&self) -> Endpoints {
         let (host, client_port, peer_port) = (self.host.clone(), self.client_port, self.peer_port);
         Endpoints { host, client_port, peer_port }
     }
 
     /// Whether the two are equal apart from host and ports.
-    pub(crate) fn eq_ignoring_endpoints(&self, other: &Member) -> bool {
+    pub fn eq_ignoring_endpoints(&self, other: &Member) -> bool {
         let mut moved = self.clone();
         moved.set_endpoints(&other.endpoints());
         moved == *other

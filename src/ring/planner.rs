@@ -16,7 +16,7 @@
 //! many lists as its fair share, rounded down or up; no plan with these loads moves less; equal
 //! arguments give equal plans on every node.
 
-use crate::base::id::{NodeId, VnodeId};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::fair_share::{WeightedMember, ZoneSpread, floor_and_ceil, shares};
 use super::member::Member;
@@ -37,7 +37,7 @@ impl Assignment {
     }
 
     /// How many vnodes `node` coordinates.
-    pub(crate) fn coordinated(&self, node: NodeId) -> usize {
+    pub fn coordinated(&self, node: NodeId) -> usize {
         self.lists.iter().filter(|list| list.first() == Some(&node)).count()
     }
 

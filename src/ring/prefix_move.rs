@@ -16,8 +16,8 @@
 
 use std::fmt;
 
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::keyspace_ring::{Ring, decode_ring, put_ring};

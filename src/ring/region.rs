@@ -15,18 +15,18 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::base::limits::{REPLICAS_MAX, VNODES_MAX};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::limits::{REPLICAS_MAX, VNODES_MAX};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::member::{DEFAULT_REGION, Member};
 use super::planner::Assignment;
 use super::topology::decode_text;
 
 /// Most replicas of a key in all regions together. One more must fit while a vnode moves.
-pub const COPIES_MAX: usize = REPLICAS_MAX - 1;
+pub(crate) const COPIES_MAX: usize = REPLICAS_MAX - 1;
 
 /// Most regions of a cluster.
-pub const REGIONS_MAX: usize = COPIES_MAX;
+pub(crate) const REGIONS_MAX: usize = COPIES_MAX;
 
 /// The name of [`Home::Any`], which no region may have.
 pub const ANY_REGION: &str = "any";
@@ -205,7 +205,7 @@ impl ScopeOptions {
 impl Regions {
     /// The regions of a new cluster, in the order of their first members. The main ring's home is
     /// the first of them by default.
-    pub fn of_founders(
+    pub(crate) fn of_founders(
         members: &[Member],
         home: Option<Home>,
         (n, is_per_region): (usize, bool),

@@ -14,8 +14,9 @@ use std::ops::Range;
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 
-use crate::base::id::{Slot, VnodeId};
-use crate::base::limits::{SLOTS, VNODES_MAX};
+use kvorum_base::id::{Slot, VnodeId};
+use kvorum_base::limits::{SLOTS, VNODES_MAX};
+use kvorum_base::unlikely;
 
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
@@ -24,10 +25,10 @@ const MEMBERS_FEW_MAX: usize = 16;
 
 /// Vnodes of a small cluster: with 16 members each holds 48 of the 768 replicas, so one vnode
 /// more or less is 2 % of a member's load.
-pub const VNODES_FEW: u16 = 256;
+pub(crate) const VNODES_FEW: u16 = 256;
 
 /// Vnodes of a large cluster.
-pub const VNODES_MANY: u16 = 1_024;
+pub(crate) const VNODES_MANY: u16 = 1_024;
 
 const _: () = assert!(SLOTS.is_power_of_two() && VNODES_MANY <= VNODES_MAX);
 

@@ -14,8 +14,8 @@
 //!     n2 ·     · n2
 //! ```
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{NodeId, VnodeId};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::fair_share::ZoneSpread;
 

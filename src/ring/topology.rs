@@ -20,18 +20,18 @@
 //!  keyspace rings │ format 3 only, written if there are such rings or a prefix move
 //! ```
 
-pub(crate) mod groups;
-pub(crate) mod main_ring;
-pub(crate) mod regions;
+pub mod groups;
+pub mod main_ring;
+pub mod regions;
 mod rings;
 
 use std::cmp::Reverse;
 use std::fmt;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{NodeId, Slot, VnodeId};
-use crate::base::limits::REPLICAS_MAX;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{NodeId, Slot, VnodeId};
+use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::keyspace_ring::KeyspaceRing;
@@ -90,7 +90,7 @@ pub struct Epoch(pub u64);
 
 /// A cluster's permanent id. Nodes with different ids do not talk to each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub(crate) struct ClusterId(pub u64);
+pub struct ClusterId(pub u64);
 
 /// The stage of a vnode's migration from old replicas to new ones.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -158,7 +158,7 @@ impl fmt::Display for TopologyError {
                 write!(
                     f,
                     "{count} vnodes: must be a power of two, at most {}",
-                    crate::base::limits::VNODES_MAX
+                    kvorum_base::limits::VNODES_MAX
                 )
             }
             TopologyError::Members(count) => write!(
@@ -181,7 +181,7 @@ impl std::error::Error for TopologyError {}
 
 impl Placement {
     /// The replicas that are read and that coordinate, in preference order.
-    pub(crate) fn read_replicas(&self) -> &[NodeId] {
+    pub fn read_replicas(&self) -> &[NodeId] {
         if self.stage == MigrationStage::BothReadNew { &self.pending } else { &self.replicas }
     }
 
@@ -205,7 +205,7 @@ impl Topology {
     }
 
     /// The same with a home for the default keyspace, instead of the first member's region.
-    pub(crate) fn with_home(
+    pub fn with_home(
         cluster: &str,
         mut members: Vec<Member>,
         vnodes: u16,
@@ -242,7 +242,7 @@ impl Topology {
     ///
     /// # Errors
     /// See [`TopologyError`].
-    pub(crate) fn next_version(
+    pub fn next_version(
         &self,
         mut members: Vec<Member>,
         contract: Contract,
@@ -282,26 +282,26 @@ impl Topology {
 
     /// The next version, with other contracts.
     #[must_use]
-    pub(crate) fn next_with_contracts(&self, contract: Contract, keyspaces: Keyspaces) -> Topology {
+    pub fn next_with_contracts(&self, contract: Contract, keyspaces: Keyspaces) -> Topology {
         Topology { epoch: Epoch(self.epoch.0 + 1), contract, keyspaces, ..self.clone() }
     }
 
     /// Raises the epoch by `by`.
     #[must_use]
-    pub(crate) fn skip_epochs(self, by: u64) -> Topology {
+    pub fn skip_epochs(self, by: u64) -> Topology {
         Topology { epoch: Epoch(self.epoch.0 + by), ..self }
     }
 
     /// The same version with another contract.
     #[must_use]
-    pub(crate) fn with_contract(self, contract: Contract) -> Topology {
+    pub fn with_contract(self, contract: Contract) -> Topology {
         Topology { contract, ..self }
     }
 
     /// Takes the members' addresses from `known`. Each node may reach a member by a different
     /// address.
     #[must_use]
-    pub(crate) fn with_addresses_of(mut self, known: &[Member]) -> Topology {
+    pub fn with_addresses_of(mut self, known: &[Member]) -> Topology {
         for member in &mut self.members {
             if let Some(known) = known.iter().find(|known| known.node == member.node) {
                 member.set_endpoints(&known.endpoints());
@@ -312,7 +312,7 @@ impl Topology {
 
     /// Sets the address of `node`.
     #[must_use]
-    pub(crate) fn with_endpoints(mut self, node: NodeId, at: &Endpoints) -> Topology {
+    pub fn with_endpoints(mut self, node: NodeId, at: &Endpoints) -> Topology {
         self.members
             .iter_mut()
             .filter(|one| one.node == node)
@@ -321,48 +321,48 @@ impl Topology {
     }
 
     /// The cluster's name.
-    pub(crate) fn cluster(&self) -> &str {
+    pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
     /// The cluster's id.
-    pub(crate) fn id(&self) -> ClusterId {
+    pub fn id(&self) -> ClusterId {
         self.id
     }
 
     /// The topology's version.
-    pub(crate) fn epoch(&self) -> Epoch {
+    pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
     /// The default keyspace's N, R and W, capped by the number of members.
-    pub(crate) fn contract(&self) -> Contract {
+    pub fn contract(&self) -> Contract {
         self.contract
     }
 
     /// The other keyspaces.
-    pub(crate) fn keyspaces(&self) -> &Keyspaces {
+    pub fn keyspaces(&self) -> &Keyspaces {
         &self.keyspaces
     }
 
     /// All members, sorted by id.
-    pub(crate) fn members(&self) -> &[Member] {
+    pub fn members(&self) -> &[Member] {
         &self.members
     }
 
     /// The member with id `node`.
-    pub(crate) fn member(&self, node: NodeId) -> Option<&Member> {
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
         let index = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
         Some(&self.members[index])
     }
 
     /// The number of vnodes of all rings.
-    pub(crate) fn vnodes(&self) -> u16 {
+    pub fn vnodes(&self) -> u16 {
         self.table.len() as u16
     }
 
     /// The vnode of `slot` in the main ring.
-    pub(crate) fn vnode_of(&self, slot: Slot) -> VnodeId {
+    pub fn vnode_of(&self, slot: Slot) -> VnodeId {
         vnode_of(slot, self.main_vnodes())
     }
 
@@ -376,14 +376,14 @@ impl Topology {
     }
 
     /// The preference list of `vnode`; its first node coordinates.
-    pub(crate) fn replicas(&self, vnode: VnodeId) -> &[NodeId] {
+    pub fn replicas(&self, vnode: VnodeId) -> &[NodeId] {
         &self.placement(vnode).replicas
     }
 
     /// The coordinator order for the whole main ring in layout
     /// [together](super::layout::Layout::Together): highest weight first. Empty unless the members
     /// with a weight above 0 are exactly the replicas of every vnode.
-    pub(crate) fn common_order(&self) -> Vec<NodeId> {
+    pub fn common_order(&self) -> Vec<NodeId> {
         let weighted = self.members_by_weight();
         // A leaving member still holds vnodes that others have yet to fetch.
         let holds_all = |placement: &Placement| {
@@ -394,7 +394,7 @@ impl Topology {
     }
 
     /// The members with a weight above 0, highest weight first.
-    pub(crate) fn members_by_weight(&self) -> Vec<NodeId> {
+    pub fn members_by_weight(&self) -> Vec<NodeId> {
         let mut weighted: Vec<&Member> = self.members.iter().filter(|one| one.weight > 0).collect();
         weighted.sort_by_key(|member| (Reverse(member.weight), member.node));
         weighted.into_iter().map(|member| member.node).collect()
@@ -402,7 +402,7 @@ impl Topology {
 
     /// A hash of the placement. It is equal on nodes configured with the same members, zones,
     /// weights, vnode count and N, whatever addresses they use.
-    pub(crate) fn placement_hash(&self) -> u64 {
+    pub fn placement_hash(&self) -> u64 {
         let mut placement = Vec::new();
         for vnode in (0..self.vnodes()).map(VnodeId) {
             placement.push(self.replicas(vnode).len() as u8);
@@ -419,7 +419,7 @@ impl Topology {
     }
 
     /// Appends the members' regions and the default keyspace's home, if they affect any request.
-    pub(crate) fn put_regions_of_members(&self, out: &mut impl WireWrite) {
+    pub fn put_regions_of_members(&self, out: &mut impl WireWrite) {
         if let Some(main) =
             self.scope_of(None).filter(|main| self.spans_regions() || main.home == Home::Any)
         {
@@ -431,7 +431,7 @@ impl Topology {
     /// The fallback replicas of `vnode` for a sloppy quorum (Dynamo §4.6), in order: every other
     /// member with a weight above 0. Each vnode has its own order, so that a failed node's load
     /// spreads over many. Zones with fewer of the vnode's replicas come first.
-    pub(crate) fn fallbacks(&self, vnode: VnodeId) -> Vec<NodeId> {
+    pub fn fallbacks(&self, vnode: VnodeId) -> Vec<NodeId> {
         let (replicas, scope) = (self.replicas(vnode), self.scope_at(vnode));
         let mut left: Vec<&Member> = self
             .members
@@ -456,12 +456,12 @@ impl Topology {
     }
 
     /// The vnodes that `node` holds a replica of.
-    pub(crate) fn vnodes_of(&self, node: NodeId) -> impl Iterator<Item = VnodeId> + '_ {
+    pub fn vnodes_of(&self, node: NodeId) -> impl Iterator<Item = VnodeId> + '_ {
         (0..self.vnodes()).map(VnodeId).filter(move |&vnode| self.replicas(vnode).contains(&node))
     }
 
     /// The forty hexadecimal digits by which the Redis protocol names `node` (`CLUSTER MYID`).
-    pub(crate) fn redis_id(&self, node: NodeId) -> String {
+    pub fn redis_id(&self, node: NodeId) -> String {
         let name = [&self.id.0.to_le_bytes()[..], &node.0.to_le_bytes()[..]].concat();
         let digits = blake3::hash(&name).to_hex();
         digits[..40].to_owned()
@@ -619,7 +619,7 @@ fn is_valid_placement(placement: &Placement, members: &[Member]) -> bool {
 ///
 /// # Errors
 /// The text is malformed or too long.
-pub(crate) fn decode_text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
+pub fn decode_text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
     let bytes = cursor.bytes()?;
     if bytes.len() > TEXT_SIZE_MAX {
         return Err(WireError::Malformed("length of a text"));
@@ -629,7 +629,7 @@ pub(crate) fn decode_text(cursor: &mut Cursor<'_>) -> Result<String, WireError> 
 }
 
 /// Appends a member.
-pub(crate) fn encode_member(member: &Member, out: &mut impl WireWrite) {
+pub fn encode_member(member: &Member, out: &mut impl WireWrite) {
     out.put_u16(member.node.0);
     out.put_bytes(member.name.as_bytes());
     out.put_bytes(member.host.as_bytes());
@@ -649,7 +649,7 @@ pub(crate) fn encode_member(member: &Member, out: &mut impl WireWrite) {
 ///
 /// # Errors
 /// The input is malformed.
-pub(crate) fn decode_member(cursor: &mut Cursor<'_>) -> Result<Member, WireError> {
+pub fn decode_member(cursor: &mut Cursor<'_>) -> Result<Member, WireError> {
     let (node, name, host) = (NodeId(cursor.u16()?), decode_text(cursor)?, decode_text(cursor)?);
     let (client_port, peer_port) = (cursor.u16()?, cursor.u16()?);
     let (zone, weight) = (decode_text(cursor)?, cursor.u32()?);

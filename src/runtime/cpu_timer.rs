@@ -113,7 +113,7 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
-    use crate::runtime::host::thread_cpu_time;
+    use crate::host::thread_cpu_time;
 
     const INTERVAL: Duration = Duration::from_millis(5);
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulator;
 use super::time::Instant;
 
@@ -125,7 +125,7 @@ pub enum StopSignals {
         interrupt: Signal,
         terminate: Signal,
     },
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     Simulated,
 }
 
@@ -149,7 +149,7 @@ impl StopSignals {
                 _ = interrupt.recv() => return "interrupted",
                 _ = terminate.recv() => {}
             },
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             StopSignals::Simulated => simulator::current_process().stop_request().notified().await,
         }
         "received SIGTERM"

@@ -3,22 +3,22 @@
 
 use parking_lot::lock_api;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulator::locks;
 use super::time::Instant;
 
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 type RawMutex = parking_lot::RawMutex;
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 type RawRwLock = parking_lot::RawRwLock;
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 type RawCondvar = parking_lot::Condvar;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 type RawMutex = locks::Yielding<parking_lot::RawMutex>;
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 type RawRwLock = locks::Yielding<parking_lot::RawRwLock>;
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 type RawCondvar = locks::YieldingCondvar;
 
 pub type Mutex<T> = lock_api::Mutex<RawMutex, T>;

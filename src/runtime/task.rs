@@ -12,7 +12,7 @@ use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 
 use super::lock::Mutex;
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulator::{self, SimulatedTask};
 use super::thread::{self, Thread};
 
@@ -23,7 +23,7 @@ type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 #[derive(Debug)]
 pub enum Task<T> {
     Tokio(tokio::task::JoinHandle<T>),
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     Simulated(SimulatedTask<T>),
 }
 
@@ -32,7 +32,7 @@ impl<T> Task<T> {
     pub fn abort(&self) {
         match self {
             Task::Tokio(task) => task.abort(),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Task::Simulated(task) => task.abort(),
         }
     }
@@ -40,7 +40,7 @@ impl<T> Task<T> {
     pub fn is_finished(&self) -> bool {
         match self {
             Task::Tokio(task) => task.is_finished(),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Task::Simulated(task) => task.is_finished(),
         }
     }
@@ -52,7 +52,7 @@ impl<T> Future for Task<T> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         match self.get_mut() {
             Task::Tokio(task) => Pin::new(task).poll(context).map_err(io::Error::other),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Task::Simulated(task) => Pin::new(task).poll(context),
         }
     }
@@ -180,7 +180,7 @@ impl Drop for TaskSet {
 pub struct TaskThread {
     runtime: RuntimeHandle,
     running: Mutex<Option<(Thread, oneshot::Sender<()>)>>,
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     simulated_tasks: simulator::TaskGroup,
 }
 
@@ -191,7 +191,7 @@ impl TaskThread {
         let new = |runtime, running| TaskThread {
             runtime: RuntimeHandle(runtime),
             running: Mutex::new(running),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             simulated_tasks: simulator::TaskGroup::default(),
         };
         if_simulated!(Ok(new(None, None)));

@@ -3,14 +3,14 @@
 use std::io;
 use std::time::Duration;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulator::{self, SimulatedTask};
 
 /// A spawned thread, which goes on if this is dropped.
 #[derive(Debug)]
 pub enum Thread {
     System(std::thread::JoinHandle<()>),
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     Simulated(SimulatedTask<()>),
 }
 
@@ -18,7 +18,7 @@ impl Thread {
     pub fn is_finished(&self) -> bool {
         match self {
             Thread::System(thread) => thread.is_finished(),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Thread::Simulated(thread) => thread.is_finished(),
         }
     }
@@ -28,9 +28,9 @@ impl Thread {
         match self {
             Thread::System(thread) if thread.thread().id() == std::thread::current().id() => {}
             Thread::System(thread) => drop(thread.join()),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Thread::Simulated(thread) if thread.is_current() => {}
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulation"))]
             Thread::Simulated(thread) => drop(simulator::block_on(thread)),
         }
     }

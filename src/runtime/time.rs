@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Sleep;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::simulator;
 
 /// Stands for any longer wait, which could overflow the clock.

@@ -12,7 +12,7 @@ use super::number::to_c_integer;
 use super::redis_call;
 use super::run::{RunContext, is_running, with_host};
 use super::source::ScriptSha;
-use crate::resp::reply::Protocol;
+use kvorum_resp::reply::Protocol;
 
 /// An error table that a function returns instead of throwing.
 fn error_value(args: &LuaArgs<'_>, text: &str) -> mlua::Result<Value> {
@@ -147,7 +147,7 @@ fn log(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<()> {
 
 /// The context in which a `redis` table is visible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::script) enum SandboxKind {
+pub(crate) enum SandboxKind {
     /// In EVAL scripts.
     Eval,
     /// In library functions.
@@ -157,7 +157,7 @@ pub(in crate::script) enum SandboxKind {
 }
 
 /// Builds the `redis` table for `kind`, without `register_function`.
-pub(in crate::script) fn redis_table(
+pub(crate) fn redis_table(
     lua: &Lua,
     run: &Rc<RunContext>,
     version: &str,

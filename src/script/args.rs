@@ -12,15 +12,15 @@ const ARGS_MAX: usize = 9999;
 
 /// The arguments of a call.
 #[derive(Debug)]
-pub(in crate::script) struct LuaArgs<'a> {
+pub(crate) struct LuaArgs<'a> {
     /// The calling Lua state.
-    pub(in crate::script) lua: &'a Lua,
+    pub(crate) lua: &'a Lua,
     values: MultiValue,
 }
 
 /// Wraps a Rust closure as a Lua function. It runs with the memory limit lifted, which is
 /// checked afterwards.
-pub(in crate::script) fn lua_function<R: IntoLuaMulti>(
+pub(crate) fn lua_function<R: IntoLuaMulti>(
     lua: &Lua,
     body: impl Fn(&LuaArgs<'_>) -> mlua::Result<R> + 'static,
 ) -> mlua::Result<Function> {
@@ -36,34 +36,34 @@ pub(in crate::script) fn lua_function<R: IntoLuaMulti>(
 
 impl LuaArgs<'_> {
     /// The number of arguments.
-    pub(in crate::script) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.values.len()
     }
 
     /// Argument `number`, from 1; nil if it was not given.
-    pub(in crate::script) fn value(&self, number: usize) -> &Value {
+    pub(crate) fn value(&self, number: usize) -> &Value {
         self.values.get(number - 1).unwrap_or(&Value::Nil)
     }
 
     /// All arguments.
-    pub(in crate::script) fn values(&self) -> impl Iterator<Item = &Value> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &Value> {
         self.values.iter()
     }
 
     /// An error about argument `number`.
-    pub(in crate::script) fn argument_error(&self, number: usize, text: &str) -> mlua::Error {
+    pub(crate) fn argument_error(&self, number: usize, text: &str) -> mlua::Error {
         argument_error(self.lua, number, text)
     }
 
     /// The error that argument `number` is not of type `expected`.
     #[cold]
-    pub(in crate::script) fn type_error(&self, number: usize, expected: &str) -> mlua::Error {
+    pub(crate) fn type_error(&self, number: usize, expected: &str) -> mlua::Error {
         let got = self.values.get(number - 1).map_or("no value", type_name);
         argument_error(self.lua, number, format_args!("{expected} expected, got {got}"))
     }
 
     /// A string, or a number as its text.
-    pub(in crate::script) fn string(&self, number: usize) -> mlua::Result<LuaString> {
+    pub(crate) fn string(&self, number: usize) -> mlua::Result<LuaString> {
         let value = self.value(number);
         if let Value::String(text) = value {
             return Ok(text.clone());
@@ -72,29 +72,29 @@ impl LuaArgs<'_> {
     }
 
     /// A number, or a string that parses as one.
-    pub(in crate::script) fn number(&self, number: usize) -> mlua::Result<f64> {
+    pub(crate) fn number(&self, number: usize) -> mlua::Result<f64> {
         let parsed = to_number(self.lua, self.value(number))?;
         parsed.ok_or_else(|| self.type_error(number, "number"))
     }
 
     /// A number, truncated to an integer.
-    pub(in crate::script) fn integer(&self, number: usize) -> mlua::Result<i64> {
+    pub(crate) fn integer(&self, number: usize) -> mlua::Result<i64> {
         self.number(number).map(to_c_integer)
     }
 
     /// The low 32 bits of an integer, as C's `int`.
-    pub(in crate::script) fn int(&self, number: usize) -> mlua::Result<i32> {
+    pub(crate) fn int(&self, number: usize) -> mlua::Result<i32> {
         self.integer(number).map(|integer| integer as i32)
     }
 
     /// An integer, or `default` if the argument is nil or was not given.
-    pub(in crate::script) fn integer_or(&self, number: usize, default: i64) -> mlua::Result<i64> {
+    pub(crate) fn integer_or(&self, number: usize, default: i64) -> mlua::Result<i64> {
         if self.value(number).is_nil() { Ok(default) } else { self.integer(number) }
     }
 }
 
 /// Converts a number or a numeric string to a number.
-pub(in crate::script) fn to_number(lua: &Lua, value: &Value) -> mlua::Result<Option<f64>> {
+pub(crate) fn to_number(lua: &Lua, value: &Value) -> mlua::Result<Option<f64>> {
     match value {
         Value::Integer(number) => Ok(Some(*number as f64)),
         Value::Number(number) => Ok(Some(*number)),
@@ -104,7 +104,7 @@ pub(in crate::script) fn to_number(lua: &Lua, value: &Value) -> mlua::Result<Opt
 }
 
 /// Lua's name for the type of `value`.
-pub(in crate::script) fn type_name(value: &Value) -> &'static str {
+pub(crate) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil",
         Value::Boolean(_) => "boolean",

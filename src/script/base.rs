@@ -13,19 +13,19 @@ use super::stack::load_with_polls;
 
 /// Calls script functions from Rust, propagating whatever they throw unchanged.
 #[derive(Clone, Debug)]
-pub(in crate::script) struct CallbackInvoker {
+pub(crate) struct CallbackInvoker {
     pcall: Function,
     run: Rc<RunContext>,
 }
 
 impl CallbackInvoker {
     /// Creates an invoker that uses Lua's own `pcall`, under the memory limit of `run`.
-    pub(in crate::script) fn new(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<CallbackInvoker> {
+    pub(crate) fn new(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<CallbackInvoker> {
         Ok(CallbackInvoker { pcall: lua.globals().raw_get("pcall")?, run: Rc::clone(run) })
     }
 
     /// Calls `body` and returns its first result. The caller holds `buffered` bytes meanwhile.
-    pub(in crate::script) fn call(
+    pub(crate) fn call(
         &self,
         lua: &Lua,
         body: &Function,
@@ -49,7 +49,7 @@ impl CallbackInvoker {
 }
 
 /// The native helpers that `prelude.lua` uses.
-pub(in crate::script) fn natives(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
+pub(crate) fn natives(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let of = Rc::clone(run);
     let plain = move |lua: &Lua, value| error_report::to_lua_value(lua, &of, value);
@@ -79,7 +79,7 @@ pub(in crate::script) fn natives(lua: &Lua, run: &Rc<RunContext>) -> mlua::Resul
 
 /// Compiles `source` as the chunk `name`, with `globals` as its environment. Bytecode is rejected:
 /// Lua does not verify it, so it could compromise the process.
-pub(in crate::script) fn compile(
+pub(crate) fn compile(
     lua: &Lua,
     source: &[u8],
     name: &str,
@@ -99,7 +99,7 @@ pub(in crate::script) fn compile(
 }
 
 /// Lua's own message for an error, such as a chunk that failed to parse.
-pub(in crate::script) fn error_message(error: &mlua::Error) -> String {
+pub(crate) fn error_message(error: &mlua::Error) -> String {
     error_report::root_message(error)
 }
 
@@ -183,7 +183,7 @@ fn collectgarbage(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<Value> {
 /// Installs into `into` the subset of the base library that Redis exposes. `globals` is the
 /// environment of chunks that scripts compile, and `prelude` is the table that `prelude.lua`
 /// returned.
-pub(in crate::script) fn install(
+pub(crate) fn install(
     lua: &Lua,
     run: &Rc<RunContext>,
     prelude: &Table,

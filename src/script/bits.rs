@@ -30,7 +30,7 @@ type UnaryBitOp = fn(u32) -> u32;
 type BinaryBitOp = fn(u32, u32) -> u32;
 
 /// Builds the library table.
-pub(in crate::script) fn table(lua: &Lua) -> mlua::Result<Table> {
+pub(crate) fn table(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let one: [(&str, UnaryBitOp); 3] =
         [("tobit", |b| b), ("bnot", |b| !b), ("bswap", u32::swap_bytes)];

@@ -1,16 +1,16 @@
-//! The FUNCTION DUMP payload. It is [Redis's format](crate::rdb::payload), so libraries can be
+//! The FUNCTION DUMP payload. It is [Redis's format](kvorum_rdb::payload), so libraries can be
 //! moved in both directions.
 
 use std::fmt;
 
-use crate::rdb::payload::{self, LibrariesError};
+use kvorum_rdb::payload::{self, LibrariesError};
 
 /// Maximum size that decompression may add to the libraries of a payload.
 const EXPANSION_SIZE_MAX: usize = 64 << 20;
 
 /// Why a payload is not a valid dump.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::script) enum FunctionDumpError {
+pub(crate) enum FunctionDumpError {
     /// The checksum is wrong.
     Footer,
     /// It contains something other than libraries.
@@ -30,12 +30,12 @@ impl fmt::Display for FunctionDumpError {
 }
 
 /// Serializes libraries with these source texts.
-pub(in crate::script) fn write<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+pub(crate) fn write<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     payload::encode_libraries(texts)
 }
 
 /// The source texts of the libraries in a dump.
-pub(in crate::script) fn read(dump: &[u8]) -> Result<Vec<Vec<u8>>, FunctionDumpError> {
+pub(crate) fn read(dump: &[u8]) -> Result<Vec<Vec<u8>>, FunctionDumpError> {
     let body = payload::checked_body(dump).ok_or(FunctionDumpError::Footer)?;
     payload::decode_libraries(body, body.len() + EXPANSION_SIZE_MAX).map_err(|why| match why {
         LibrariesError::Type => FunctionDumpError::Type,

@@ -15,8 +15,8 @@ use super::library::{FunctionInfo, FunctionLibrary, load};
 use super::run::{AbortReason, NO_MEMORY, with_run};
 use super::source::{ScriptSha, ScriptSource};
 use super::state::LuaSandbox;
-use crate::base::hash::IdentityHasher;
-use crate::resp::reply::Reply;
+use kvorum_base::hash::IdentityHasher;
+use kvorum_resp::reply::Reply;
 
 /// Maximum number of compiled scripts, and of libraries, that an engine caches.
 const COMPILED_MAX: usize = 500;
@@ -206,7 +206,7 @@ impl ScriptEngine {
 
     /// Runs a library's code, which registers its functions, and returns their metadata.
     /// `is_timed_out` is polled for a timeout.
-    pub(in crate::script) fn load(
+    pub(crate) fn load(
         &mut self,
         digest: ScriptSha,
         code: &[u8],

@@ -4,7 +4,7 @@
 
 use mlua::{Function, Value, ffi};
 
-use crate::resp::reply::Reply;
+use kvorum_resp::reply::Reply;
 
 use super::run::UnlimitedMemoryGuard;
 use super::stack::{push_string, push_string_table};
@@ -14,7 +14,7 @@ use super::to_reply::write;
 impl LuaSandbox {
     /// Runs a script, which gets its keys and arguments as `KEYS` and `ARGV`, or a library's
     /// function, which gets them as parameters. Writes the reply, or returns what it has thrown.
-    pub(in crate::script) fn enter(
+    pub(crate) fn enter(
         &self,
         (code, is_function): (&Function, bool),
         [keys, args]: [&[&[u8]]; 2],

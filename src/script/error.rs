@@ -14,7 +14,7 @@ use mlua::{Lua, Value};
 /// The object that carries it lives until it is collected, and the collector does not know its
 /// size. So catching the error takes out what a script has supplied.
 #[derive(Clone, Debug)]
-pub(in crate::script) enum ScriptError {
+pub(crate) enum ScriptError {
     /// A string.
     Text(RefCell<Vec<u8>>),
     /// A table whose field `err` is an error reply's text.
@@ -27,20 +27,20 @@ pub(in crate::script) enum ScriptError {
 
 /// An error reply as scripts see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::script) struct ScriptReplyError {
+pub(crate) struct ScriptReplyError {
     /// Code and text.
-    pub(in crate::script) text: Vec<u8>,
+    pub(crate) text: Vec<u8>,
     /// Whether it came from a command, which has already counted it in the error statistics.
-    pub(in crate::script) is_counted: bool,
+    pub(crate) is_counted: bool,
 }
 
 /// The error that ended a script.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::script) struct ScriptFailure {
+pub(crate) struct ScriptFailure {
     /// Code and text.
-    pub(in crate::script) text: Vec<u8>,
+    pub(crate) text: Vec<u8>,
     /// Where it came from: the chunk's name and the line.
-    pub(in crate::script) location: Option<(String, i64)>,
+    pub(crate) location: Option<(String, i64)>,
 }
 
 impl fmt::Display for ScriptError {
@@ -63,10 +63,10 @@ impl From<ScriptError> for mlua::Error {
 }
 
 /// The Lua stack level of the current function's caller.
-pub(in crate::script) const CALLER: usize = 1;
+pub(crate) const CALLER: usize = 1;
 
 /// How far up the stack an error's position is sought. Each of millions of tail calls is a level.
-pub(in crate::script) const LEVELS_SEARCHED: usize = 1000;
+pub(crate) const LEVELS_SEARCHED: usize = 1000;
 
 /// `chunk:line: ` for the function at `level`, or nothing if it has no line information.
 fn position(lua: &Lua, level: usize) -> Vec<u8> {
@@ -80,25 +80,25 @@ fn position(lua: &Lua, level: usize) -> Vec<u8> {
 
 /// A string error prefixed with the caller's position.
 #[cold]
-pub(in crate::script) fn lua_error(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
+pub(crate) fn lua_error(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
     error_at(lua, CALLER, text)
 }
 
 /// A string error prefixed with the position of the function at `level`.
 #[cold]
-pub(in crate::script) fn error_at(lua: &Lua, level: usize, text: impl AsRef<[u8]>) -> mlua::Error {
+pub(crate) fn error_at(lua: &Lua, level: usize, text: impl AsRef<[u8]>) -> mlua::Error {
     let mut message = position(lua, level);
     message.extend_from_slice(text.as_ref());
     ScriptError::Text(message.into()).into()
 }
 
 /// The chunk name of `prelude.lua`.
-pub(in crate::script) const PRELUDE: &str = "=prelude";
+pub(crate) const PRELUDE: &str = "=prelude";
 
 /// A string error prefixed with the position of the nearest caller outside `prelude.lua`, whose
 /// functions pose as part of Lua's library.
 #[cold]
-pub(in crate::script) fn error_outside_prelude(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
+pub(crate) fn error_outside_prelude(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
     let is_inside = |level: usize| {
         let is_prelude =
             |source: Option<&str>| source == Some(PRELUDE) || source == Some("=(tail call)");
@@ -110,17 +110,13 @@ pub(in crate::script) fn error_outside_prelude(lua: &Lua, text: impl AsRef<[u8]>
 
 /// An error about argument `number` (from 1) of the current function.
 #[cold]
-pub(in crate::script) fn argument_error(
-    lua: &Lua,
-    number: usize,
-    text: impl fmt::Display,
-) -> mlua::Error {
+pub(crate) fn argument_error(lua: &Lua, number: usize, text: impl fmt::Display) -> mlua::Error {
     argument_error_at(lua, 0, number, text)
 }
 
 /// An error about an argument of the function at `level`.
 #[cold]
-pub(in crate::script) fn argument_error_at(
+pub(crate) fn argument_error_at(
     lua: &Lua,
     level: usize,
     number: usize,
@@ -143,7 +139,7 @@ pub(in crate::script) fn argument_error_at(
 
 /// An error table with the field `err`, holding `text` prefixed with `ERR`.
 #[cold]
-pub(in crate::script) fn reply_error(text: &str) -> mlua::Error {
+pub(crate) fn reply_error(text: &str) -> mlua::Error {
     let text = format!("ERR {text}").into_bytes();
     ScriptError::Reply(ScriptReplyError { text, is_counted: false }).into()
 }

@@ -7,14 +7,14 @@ use super::error::{LEVELS_SEARCHED, PRELUDE, ScriptError, ScriptFailure, ScriptR
 use super::run::{AbortReason, NO_MEMORY, RunContext};
 
 /// The error of a script that was killed, without its code.
-pub(in crate::script) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
+pub(crate) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
 
 /// A traceback names about twenty functions, so only absurdly long names reach this size.
 const TRACEBACK_MAX: usize = 64 << 10;
 
 /// The cause of a caught error. `mlua` keeps a traceback for each outside Lua's memory, so this
 /// also runs the collector when those add up.
-pub(in crate::script) fn without_traceback(
+pub(crate) fn without_traceback(
     lua: &Lua,
     run: &RunContext,
     error: &mlua::Error,
@@ -32,7 +32,7 @@ pub(in crate::script) fn without_traceback(
 }
 
 /// An error reply as a table.
-pub(in crate::script) fn error_table(lua: &Lua, error: &ScriptReplyError) -> mlua::Result<Value> {
+pub(crate) fn error_table(lua: &Lua, error: &ScriptReplyError) -> mlua::Result<Value> {
     let table = lua.create_table()?;
     table.raw_set("err", lua.create_string(until_nul(&error.text))?)?;
     if error.is_counted {
@@ -42,16 +42,12 @@ pub(in crate::script) fn error_table(lua: &Lua, error: &ScriptReplyError) -> mlu
 }
 
 /// The text up to its first zero byte, where a C string would end.
-pub(in crate::script) fn until_nul(text: &[u8]) -> &[u8] {
+pub(crate) fn until_nul(text: &[u8]) -> &[u8] {
     memchr::memchr(0, text).map_or(text, |end| &text[..end])
 }
 
 /// Converts a caught error to the value that a script sees. An abort of the run is rethrown.
-pub(in crate::script) fn to_lua_value(
-    lua: &Lua,
-    run: &RunContext,
-    value: Value,
-) -> mlua::Result<Value> {
+pub(crate) fn to_lua_value(lua: &Lua, run: &RunContext, value: Value) -> mlua::Result<Value> {
     if run.abort_reason().is_some() {
         return Err(ScriptError::Aborted.into());
     }
@@ -67,7 +63,7 @@ pub(in crate::script) fn to_lua_value(
 }
 
 /// The message of an `mlua` or Lua error, without the context and traceback that `mlua` adds.
-pub(in crate::script) fn root_message(error: &mlua::Error) -> String {
+pub(crate) fn root_message(error: &mlua::Error) -> String {
     let mut inner = error;
     while let Some(parent) = inner.parent() {
         inner = parent;
@@ -85,11 +81,7 @@ pub(in crate::script) fn root_message(error: &mlua::Error) -> String {
 
 /// The result of a script's `pcall` for an error. Redis 7 throws tables where earlier versions
 /// threw strings, and returns the string inside so that old scripts keep working.
-pub(in crate::script) fn pcall_result(
-    lua: &Lua,
-    run: &RunContext,
-    value: Value,
-) -> mlua::Result<MultiValue> {
+pub(crate) fn pcall_result(lua: &Lua, run: &RunContext, value: Value) -> mlua::Result<MultiValue> {
     let value = to_lua_value(lua, run, value)?;
     let Value::Table(table) = &value else { return value.into_lua_multi(lua) };
     let text: Value = table.get("err")?;
@@ -101,11 +93,7 @@ pub(in crate::script) fn pcall_result(
 
 /// Records the error that ends a script, and its location. Lua calls this as the message handler at
 /// the point of the throw, before the stack unwinds.
-pub(in crate::script) fn record_failure(
-    lua: &Lua,
-    run: &RunContext,
-    value: Value,
-) -> mlua::Result<()> {
+pub(crate) fn record_failure(lua: &Lua, run: &RunContext, value: Value) -> mlua::Result<()> {
     // Library functions have no line numbers, so report the nearest frame that has one.
     let location = (1..LEVELS_SEARCHED)
         .map_while(|level| location_at(lua, level))

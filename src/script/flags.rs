@@ -1,7 +1,7 @@
 //! Flags of scripts and functions, and the check whether they may run under the current conditions.
 
 use super::host::ScriptAccess;
-use crate::resp::inline;
+use kvorum_resp::inline;
 
 /// The flags that a script declares in its shebang line, or a function when it is registered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -10,7 +10,7 @@ pub struct ScriptFlags(u8);
 /// One script flag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub(crate) enum ScriptFlag {
+pub enum ScriptFlag {
     /// It writes nothing.
     NoWrites = 1,
     /// It may run while memory is full.
@@ -47,29 +47,29 @@ pub struct RunConditions {
 
 impl ScriptFlags {
     /// Whether `flag` is set.
-    pub(crate) fn has(self, flag: ScriptFlag) -> bool {
+    pub fn has(self, flag: ScriptFlag) -> bool {
         self.0 & flag as u8 != 0
     }
 
     /// These flags plus `flag`.
     #[must_use]
-    pub(crate) fn with(self, flag: ScriptFlag) -> ScriptFlags {
+    pub fn with(self, flag: ScriptFlag) -> ScriptFlags {
         ScriptFlags(self.0 | flag as u8)
     }
 
     /// The names of the flags that are set.
-    pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
+    pub fn names(self) -> impl Iterator<Item = &'static str> {
         NAMED.into_iter().filter(move |&(_, flag)| self.has(flag)).map(|(name, _)| name)
     }
 
     /// These flags plus the one called `name`; `None` if that is unknown.
-    pub(in crate::script) fn with_named(self, name: &[u8]) -> Option<ScriptFlags> {
+    pub(crate) fn with_named(self, name: &[u8]) -> Option<ScriptFlags> {
         let named = NAMED.iter().find(|(known, _)| known.as_bytes() == name);
         named.map(|&(_, flag)| self.with(flag))
     }
 
     /// The error reply's text if a script with these flags may not run under these conditions.
-    pub(crate) fn rejection(self, conditions: RunConditions) -> Option<&'static str> {
+    pub fn rejection(self, conditions: RunConditions) -> Option<&'static str> {
         if self.has(ScriptFlag::Undeclared) {
             return None;
         }
@@ -90,7 +90,7 @@ impl ScriptFlags {
     }
 
     /// What the script's commands may do.
-    pub(in crate::script) fn access(self, conditions: RunConditions) -> ScriptAccess {
+    pub(crate) fn access(self, conditions: RunConditions) -> ScriptAccess {
         let reads = conditions.is_read_only || self.has(ScriptFlag::NoWrites);
         if reads { ScriptAccess::ReadOnly } else { ScriptAccess::All }
     }
@@ -101,7 +101,7 @@ type ShebangWords = Option<Vec<Vec<u8>>>;
 
 /// Splits off a shebang (`#!`) line. Returns its words and the rest, which includes the line end so
 /// that line numbers are preserved. `None` if there is no line end.
-pub(in crate::script) fn split_shebang(text: &[u8]) -> Option<(ShebangWords, &[u8])> {
+pub(crate) fn split_shebang(text: &[u8]) -> Option<(ShebangWords, &[u8])> {
     let end = memchr::memchr(b'\n', text)?;
     let (mut unescaped, mut ranges) = (Vec::new(), inline::ArgRanges::new());
     let split = inline::split(&text[..end], &mut unescaped, &mut ranges);
@@ -110,7 +110,7 @@ pub(in crate::script) fn split_shebang(text: &[u8]) -> Option<(ShebangWords, &[u
 }
 
 /// Parses an EVAL script into its flags and its code.
-pub(in crate::script) fn parse_shebang(text: &[u8]) -> Result<(ScriptFlags, &[u8]), String> {
+pub(crate) fn parse_shebang(text: &[u8]) -> Result<(ScriptFlags, &[u8]), String> {
     if !text.starts_with(b"#!") {
         return Ok((ScriptFlags::default().with(ScriptFlag::Undeclared), text));
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::resp::reply::Reply;
+use kvorum_resp::reply::Reply;
 
 /// Runs a script's commands. It lives for one run.
 pub trait LuaHost {
@@ -68,7 +68,7 @@ pub enum ScriptCallError {
 
 impl ScriptCallError {
     /// The error reply's text, starting with its code.
-    pub(in crate::script) fn text(&self) -> &[u8] {
+    pub(crate) fn text(&self) -> &[u8] {
         match self {
             ScriptCallError::Unknown => b"ERR Unknown Redis command called from script",
             ScriptCallError::Arity => b"ERR Wrong number of args calling Redis command from script",
@@ -105,7 +105,7 @@ pub enum ScriptLogLevel {
 
 impl ScriptLogLevel {
     /// The level with this number, if any.
-    pub(in crate::script) fn from_number(number: i64) -> Option<ScriptLogLevel> {
+    pub(crate) fn from_number(number: i64) -> Option<ScriptLogLevel> {
         [
             ScriptLogLevel::Debug,
             ScriptLogLevel::Verbose,

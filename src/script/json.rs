@@ -11,27 +11,27 @@ use super::{json_decode, json_encode};
 
 /// The settings that scripts may change. They persist for later scripts.
 #[derive(Debug)]
-pub(in crate::script) struct JsonSettings {
+pub(crate) struct JsonSettings {
     /// Whether excessively sparse arrays are encoded as objects instead of failing.
-    pub(in crate::script) sparse_converts: Cell<bool>,
+    pub(crate) sparse_converts: Cell<bool>,
     /// An array is excessively sparse if its highest index exceeds its item count times this ratio;
     /// 0 means never.
-    pub(in crate::script) sparse_ratio: Cell<i32>,
+    pub(crate) sparse_ratio: Cell<i32>,
     /// An array whose highest index is at most this is never excessively sparse.
-    pub(in crate::script) sparse_safe: Cell<i32>,
-    pub(in crate::script) encode_depth_max: Cell<i32>,
-    pub(in crate::script) decode_depth_max: Cell<i32>,
+    pub(crate) sparse_safe: Cell<i32>,
+    pub(crate) encode_depth_max: Cell<i32>,
+    pub(crate) decode_depth_max: Cell<i32>,
     /// How to encode numbers that JSON cannot represent.
-    pub(in crate::script) encode_invalid: Cell<NonFinitePolicy>,
+    pub(crate) encode_invalid: Cell<NonFinitePolicy>,
     /// Whether to accept such numbers when decoding.
-    pub(in crate::script) decode_invalid: Cell<bool>,
-    pub(in crate::script) digits: Cell<i32>,
+    pub(crate) decode_invalid: Cell<bool>,
+    pub(crate) digits: Cell<i32>,
     keeps_buffer: Cell<bool>,
 }
 
 /// How infinities and NaN are encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::script) enum NonFinitePolicy {
+pub(crate) enum NonFinitePolicy {
     Error,
     Literal,
     Null,
@@ -143,7 +143,7 @@ fn decode(args: &LuaArgs<'_>, run: &RunContext, settings: &JsonSettings) -> mlua
 }
 
 /// Builds a library table with its own settings.
-pub(in crate::script) fn table(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
+pub(crate) fn table(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let settings = Rc::new(JsonSettings::default());
     let set = |name: &str, body: fn(&LuaArgs<'_>, &JsonSettings) -> mlua::Result<MultiValue>| {

@@ -237,7 +237,7 @@ enum JsonDecodeError {
 }
 
 /// Decodes `text` to a Lua value.
-pub(in crate::script) fn decode(
+pub(crate) fn decode(
     lua: &Lua,
     run: &RunContext,
     settings: &JsonSettings,

@@ -29,7 +29,7 @@ enum JsonEncodeError {
 }
 
 /// Writes `value` to `out`.
-pub(in crate::script) fn encode(
+pub(crate) fn encode(
     lua: &Lua,
     run: &RunContext,
     settings: &JsonSettings,

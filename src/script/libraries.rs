@@ -29,7 +29,7 @@ fn function_key(name: &[u8]) -> FunctionKey {
 
 /// How FUNCTION RESTORE treats existing libraries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RestorePolicy {
+pub enum RestorePolicy {
     /// A library with the same name is an error.
     Append,
     /// A library with the same name is replaced.
@@ -40,12 +40,12 @@ pub(crate) enum RestorePolicy {
 
 impl FunctionLibraries {
     /// The libraries, in the order of their names.
-    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<FunctionLibrary>> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<FunctionLibrary>> {
         self.by_name.values()
     }
 
     /// The digest of the library `name`.
-    pub(crate) fn digest_of(&self, name: &str) -> Option<ScriptSha> {
+    pub fn digest_of(&self, name: &str) -> Option<ScriptSha> {
         self.by_name.get(name).map(|library| library.digest)
     }
 
@@ -57,7 +57,7 @@ impl FunctionLibraries {
     }
 
     /// A set of only the library `name`, if that exists.
-    pub(crate) fn subset(&self, name: &str) -> FunctionLibraries {
+    pub fn subset(&self, name: &str) -> FunctionLibraries {
         self.by_name.get(name).cloned().into_iter().collect()
     }
 
@@ -72,7 +72,7 @@ impl FunctionLibraries {
 
     /// Loads the library in `text` and returns its name. On error returns the reply text and
     /// changes nothing. `is_timed_out` is polled for a timeout while the library's code runs.
-    pub(crate) fn load(
+    pub fn load(
         &mut self,
         engine: &mut ScriptEngine,
         text: Bytes,
@@ -102,7 +102,7 @@ impl FunctionLibraries {
     }
 
     /// Removes the library `name`; `false` if there is none.
-    pub(crate) fn delete(&mut self, name: &[u8]) -> bool {
+    pub fn delete(&mut self, name: &[u8]) -> bool {
         let removed = std::str::from_utf8(name).ok().and_then(|name| self.by_name.remove(name));
         let Some(library) = removed else { return false };
         for function in &library.functions {
@@ -112,13 +112,13 @@ impl FunctionLibraries {
     }
 
     /// The payload of FUNCTION DUMP.
-    pub(crate) fn dump(&self) -> Vec<u8> {
+    pub fn dump(&self) -> Vec<u8> {
         dump::write(self.iter().map(|library| &*library.text))
     }
 
     /// Loads a FUNCTION DUMP payload from Kvorum or Redis. On error returns the reply text and
     /// changes nothing. `is_timed_out` is polled as in [`load`](Self::load).
-    pub(crate) fn restore(
+    pub fn restore(
         &mut self,
         engine: &mut ScriptEngine,
         payload: &[u8],

@@ -16,7 +16,7 @@ use super::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError
 use super::run::{RunContext, with_run};
 use super::source::ScriptSha;
 use super::state::LuaSandbox;
-use crate::resp::reply::Reply;
+use kvorum_resp::reply::Reply;
 
 /// A loaded function library.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -54,7 +54,7 @@ fn is_valid_name(name: &[u8]) -> bool {
 }
 
 /// Parses the library's name from its shebang line.
-pub(crate) fn parse_library_name(text: &[u8]) -> Result<String, String> {
+pub fn parse_library_name(text: &[u8]) -> Result<String, String> {
     if !text.starts_with(b"#!") {
         return Err("Missing library metadata".to_owned());
     }
@@ -102,7 +102,7 @@ impl FunctionLibrary {
         Ok(FunctionLibrary { name, text, digest, functions })
     }
 
-    pub(in crate::script) fn code(&self) -> &[u8] {
+    pub(crate) fn code(&self) -> &[u8] {
         code_of(&self.text)
     }
 
@@ -142,7 +142,7 @@ impl FunctionLibrary {
 
 /// Functions that a library registers while its code runs.
 #[derive(Debug)]
-pub(in crate::script) struct RegisteredFunctions {
+pub(crate) struct RegisteredFunctions {
     infos: Vec<FunctionInfo>,
     by_name: Table,
     /// Bytes of the names and descriptions in `infos`.
@@ -150,10 +150,10 @@ pub(in crate::script) struct RegisteredFunctions {
 }
 
 /// What `redis.register_function` fills while a library is loaded.
-pub(in crate::script) type FunctionRegistry = Rc<RefCell<Option<RegisteredFunctions>>>;
+pub(crate) type FunctionRegistry = Rc<RefCell<Option<RegisteredFunctions>>>;
 
 /// `redis.register_function`, with positional or named arguments.
-pub(in crate::script) fn register_function(
+pub(crate) fn register_function(
     args: &LuaArgs<'_>,
     run: &RunContext,
     registry: &FunctionRegistry,
@@ -264,7 +264,7 @@ fn parse_named_args(args: &LuaArgs<'_>) -> mlua::Result<(FunctionInfo, Function)
 
 /// Runs a library's code. Returns the metadata of its functions and a table of the functions by
 /// name.
-pub(in crate::script) fn load(
+pub(crate) fn load(
     state: &LuaSandbox,
     code: &[u8],
     is_timed_out: &mut dyn FnMut() -> bool,

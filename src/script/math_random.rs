@@ -68,11 +68,7 @@ fn randomseed(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<()> {
 }
 
 /// Installs these functions into `math`.
-pub(in crate::script) fn install(
-    lua: &Lua,
-    run: &Rc<RunContext>,
-    math: &Table,
-) -> mlua::Result<()> {
+pub(crate) fn install(lua: &Lua, run: &Rc<RunContext>, math: &Table) -> mlua::Result<()> {
     let of = Rc::clone(run);
     math.raw_set("random", lua_function(lua, move |args| random(args, &of))?)?;
     let of = Rc::clone(run);

@@ -360,7 +360,7 @@ fn unpack(
 }
 
 /// Builds the library table.
-pub(in crate::script) fn table(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
+pub(crate) fn table(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let of = Rc::clone(run);
     table.raw_set("pack", lua_function(lua, move |args| pack(args, &of))?)?;

@@ -2,22 +2,22 @@
 
 use smallvec::SmallVec;
 
-use crate::resp::double;
+use kvorum_resp::double;
 
 /// The text of a number; large enough for `%.17g`.
-pub(in crate::script) type NumberText = SmallVec<[u8; 32]>;
+pub(crate) type NumberText = SmallVec<[u8; 32]>;
 
 /// The precision with which Lua prints a number.
-pub(in crate::script) const LUA_DIGITS: usize = 14;
+pub(crate) const LUA_DIGITS: usize = 14;
 
 /// The text of a number that is passed to a command: the shortest that reads back the same.
-pub(in crate::script) fn format_argument(number: f64) -> NumberText {
+pub(crate) fn format_argument(number: f64) -> NumberText {
     // Adding zero turns -0 into 0, which commands accept as an integer.
     double::format(number + 0.0)
 }
 
 /// What `printf("%.*g", digits, number)` writes; `digits` is at least 1.
-pub(in crate::script) fn format_g(number: f64, digits: usize) -> NumberText {
+pub(crate) fn format_g(number: f64, digits: usize) -> NumberText {
     if number.is_nan() {
         return NumberText::from_slice(if number.is_sign_negative() { b"-nan" } else { b"nan" });
     }
@@ -91,14 +91,14 @@ fn write_fixed(text: &mut NumberText, digits: &[u8], exponent: i32) {
 
 /// Casts a double to a 64-bit integer as C does on x86-64: the fraction is truncated, and an
 /// out-of-range value gives the minimum integer.
-pub(in crate::script) fn to_c_integer(number: f64) -> i64 {
+pub(crate) fn to_c_integer(number: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     if (-LIMIT..LIMIT).contains(&number) { number as i64 } else { i64::MIN }
 }
 
 /// Parses a number at the front of `text` like `strtod`. Returns it and the number of bytes
 /// consumed, which is 0 if there is none. Leading whitespace is not skipped.
-pub(in crate::script) fn strtod(text: &[u8]) -> (f64, usize) {
+pub(crate) fn strtod(text: &[u8]) -> (f64, usize) {
     let sign = usize::from(matches!(text.first(), Some(b'+' | b'-')));
     let is_negative = text.first() == Some(&b'-');
     let (magnitude, consumed) = read_unsigned(&text[sign..]);

@@ -36,7 +36,7 @@ enum CaptureLen {
 }
 
 /// The state of matching one pattern against one text.
-pub(in crate::script) struct PatternMatcher<'a> {
+pub(crate) struct PatternMatcher<'a> {
     lua: &'a Lua,
     run: &'a RunContext,
     text: &'a [u8],
@@ -49,7 +49,7 @@ type MatchResult = mlua::Result<Option<usize>>;
 
 impl<'a> PatternMatcher<'a> {
     /// Creates a matcher. `pattern` has had its anchor removed.
-    pub(in crate::script) fn new(
+    pub(crate) fn new(
         lua: &'a Lua,
         run: &'a RunContext,
         text: &'a [u8],
@@ -60,7 +60,7 @@ impl<'a> PatternMatcher<'a> {
     }
 
     /// The end of the match that starts at `at`, if there is one.
-    pub(in crate::script) fn match_at(&mut self, at: usize) -> MatchResult {
+    pub(crate) fn match_at(&mut self, at: usize) -> MatchResult {
         self.captures.clear();
         self.depth = 0;
         self.matches(at, 0)
@@ -303,26 +303,17 @@ impl<'a> PatternMatcher<'a> {
     }
 
     /// The captures of a match from `start` to `end`; the whole match if the pattern has none.
-    pub(in crate::script) fn captures(
-        &self,
-        start: usize,
-        end: usize,
-    ) -> mlua::Result<SmallVec<[Value; 4]>> {
+    pub(crate) fn captures(&self, start: usize, end: usize) -> mlua::Result<SmallVec<[Value; 4]>> {
         (0..self.captures.len().max(1)).map(|index| self.capture(index, start, end)).collect()
     }
 
     /// The captures, none if the pattern has none.
-    pub(in crate::script) fn explicit_captures(&self) -> mlua::Result<SmallVec<[Value; 4]>> {
+    pub(crate) fn explicit_captures(&self) -> mlua::Result<SmallVec<[Value; 4]>> {
         (0..self.captures.len()).map(|index| self.capture(index, 0, 0)).collect()
     }
 
     /// Capture `index`, from 0.
-    pub(in crate::script) fn capture(
-        &self,
-        index: usize,
-        start: usize,
-        end: usize,
-    ) -> mlua::Result<Value> {
+    pub(crate) fn capture(&self, index: usize, start: usize, end: usize) -> mlua::Result<Value> {
         let text = match self.captures.get(index) {
             None if index == 0 => &self.text[start..end],
             None => return Err(self.error("invalid capture index")),

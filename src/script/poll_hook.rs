@@ -37,7 +37,7 @@ thread_local! {
 
 /// Makes the script that runs on this thread, if any, poll its host when its current operation ends.
 /// It is async-signal-safe.
-pub(crate) fn request_poll() {
+pub fn request_poll() {
     let state = running();
     if !state.is_null() {
         IS_REQUESTED.with(|it| it.store(true, Ordering::Relaxed));
@@ -48,12 +48,12 @@ pub(crate) fn request_poll() {
 
 /// Whether a request waits for its poll. For loops that run no Lua instructions.
 #[inline]
-pub(in crate::script) fn is_poll_requested() -> bool {
+pub(crate) fn is_poll_requested() -> bool {
     IS_REQUESTED.with(|it| it.load(Ordering::Relaxed))
 }
 
 /// Records that the host is being polled.
-pub(in crate::script) fn clear_poll_request() {
+pub(crate) fn clear_poll_request() {
     IS_REQUESTED.with(|it| it.store(false, Ordering::Relaxed));
 }
 
@@ -74,7 +74,7 @@ unsafe fn set_running(state: *mut lua_State) {
 
 /// The hook of one Lua state.
 #[derive(Debug)]
-pub(in crate::script) struct PollHook {
+pub(crate) struct PollHook {
     main_thread: *mut lua_State,
     /// Keeps `main_thread` alive.
     _lua: Lua,
@@ -84,7 +84,7 @@ impl PollHook {
     /// Sets the hook, which coroutines inherit, and replaces `coroutine.resume`. No Lua code may be
     /// running. A hook of `mlua` would overwrite the locals of the function that it interrupts,
     /// which the closures of a library may still refer to.
-    pub(in crate::script) fn install(lua: &Lua) -> mlua::Result<PollHook> {
+    pub(crate) fn install(lua: &Lua) -> mlua::Result<PollHook> {
         let coroutine: Table = lua.globals().raw_get("coroutine")?;
         let mut main_thread = null_mut();
         // SAFETY: the upvalue that `resume` documents is on the stack.
@@ -101,7 +101,7 @@ impl PollHook {
 
     /// Directs this thread's requests to this Lua state while `work` runs.
     #[inline]
-    pub(in crate::script) fn accept_requests<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn accept_requests<T>(&self, work: impl FnOnce() -> T) -> T {
         struct RunningGuard;
         impl Drop for RunningGuard {
             fn drop(&mut self) {

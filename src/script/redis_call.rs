@@ -25,10 +25,10 @@ use super::host::CallOutcome;
 use super::number::{NumberText, format_argument, strtod};
 use super::run::{AbortReason, RunContext, current_run, with_host};
 use super::stack::{poll_at, push_string, string};
-use crate::resp::reply::Reply;
+use kvorum_resp::reply::Reply;
 
 /// `redis.call` and `redis.pcall`.
-pub(in crate::script) fn functions(lua: &Lua) -> mlua::Result<[Function; 2]> {
+pub(crate) fn functions(lua: &Lua) -> mlua::Result<[Function; 2]> {
     // SAFETY: both follow Lua's rules for C functions, with the two phases that the module
     // documentation describes.
     unsafe { Ok([lua.create_c_function(call)?, lua.create_c_function(pcall)?]) }

@@ -13,7 +13,7 @@ use scoped_tls_hkt::scoped_thread_local;
 use super::error::{ScriptError, ScriptFailure};
 use super::host::{Interrupt, LuaHost, ScriptAccess};
 use super::poll_hook::{PollHook, clear_poll_request, is_poll_requested};
-use crate::resp::reply::{Protocol, Reply};
+use kvorum_resp::reply::{Protocol, Reply};
 
 scoped_thread_local!(static mut CALLS: for<'a> &'a mut (dyn LuaHost + 'a));
 scoped_thread_local!(static RUN: RunContext);
@@ -26,37 +26,37 @@ const RETAINED_REPLY_MAX: usize = 64 << 10;
 
 /// Per-run state shared by the functions of one Lua state.
 #[derive(Debug)]
-pub(in crate::script) struct RunContext {
+pub(crate) struct RunContext {
     /// What the script may do.
-    pub(in crate::script) access: Cell<ScriptAccess>,
+    pub(crate) access: Cell<ScriptAccess>,
     /// The protocol in which the script wants its commands' replies.
-    pub(in crate::script) protocol: Cell<Protocol>,
+    pub(crate) protocol: Cell<Protocol>,
     /// Why the run was aborted, if it was.
     abort_reason: Cell<Option<AbortReason>>,
     /// The error that ended the run.
-    pub(in crate::script) failure: RefCell<Option<ScriptFailure>>,
+    pub(crate) failure: RefCell<Option<ScriptFailure>>,
     /// Buffer for command replies before they are converted to Lua values.
-    pub(in crate::script) reply: RefCell<Reply>,
+    pub(crate) reply: RefCell<Reply>,
     /// Buffer of `cjson.encode`, shared by all instances of the library.
-    pub(in crate::script) json: RefCell<Vec<u8>>,
+    pub(crate) json: RefCell<Vec<u8>>,
     /// Bytes that Rust functions have buffered while they wait for a callback, which may nest.
-    pub(in crate::script) buffered: Cell<usize>,
+    pub(crate) buffered: Cell<usize>,
     /// Bytes in the tracebacks of caught errors that may not have been collected yet.
-    pub(in crate::script) tracebacks: Cell<usize>,
+    pub(crate) tracebacks: Cell<usize>,
     /// A panic that was caught above Lua's frames, to be resumed after the run.
-    pub(in crate::script) panic: RefCell<Option<Box<dyn Any + Send>>>,
+    pub(crate) panic: RefCell<Option<Box<dyn Any + Send>>>,
     /// Steps until the next interrupt poll.
     steps: Cell<u32>,
     samples: Cell<u8>,
     /// The state of `math.random`.
-    pub(in crate::script) rng: Cell<u64>,
+    pub(crate) rng: Cell<u64>,
     /// Limit in bytes on Lua's memory, and on what Rust functions may buffer outside it.
-    pub(in crate::script) memory_max: usize,
+    pub(crate) memory_max: usize,
 }
 
 /// Why a script was aborted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::script) enum AbortReason {
+pub(crate) enum AbortReason {
     /// The host stopped it.
     Stopped,
     /// It was killed.
@@ -67,7 +67,7 @@ pub(in crate::script) enum AbortReason {
 
 impl RunContext {
     /// Creates a context with a memory limit of `memory_max` bytes.
-    pub(in crate::script) fn new(memory_max: usize) -> RunContext {
+    pub(crate) fn new(memory_max: usize) -> RunContext {
         RunContext {
             access: Cell::new(ScriptAccess::All),
             protocol: Cell::new(Protocol::Resp2),
@@ -86,7 +86,7 @@ impl RunContext {
     }
 
     /// Resets the context for a new run.
-    pub(in crate::script) fn begin(&self, access: ScriptAccess, random: u64) {
+    pub(crate) fn begin(&self, access: ScriptAccess, random: u64) {
         let mut reply = self.reply.borrow_mut();
         if reply.bytes.capacity() > RETAINED_REPLY_MAX {
             *reply = Reply::default();
@@ -100,12 +100,12 @@ impl RunContext {
     }
 
     /// Why the run was aborted, if it was.
-    pub(in crate::script) fn abort_reason(&self) -> Option<AbortReason> {
+    pub(crate) fn abort_reason(&self) -> Option<AbortReason> {
         self.abort_reason.get()
     }
 
     /// Aborts the run. Returns the error to throw, which scripts cannot catch.
-    pub(in crate::script) fn abort(&self, reason: AbortReason) -> mlua::Error {
+    pub(crate) fn abort(&self, reason: AbortReason) -> mlua::Error {
         if self.abort_reason.get().is_none() {
             self.abort_reason.set(Some(reason));
         }
@@ -113,12 +113,12 @@ impl RunContext {
     }
 
     /// True at one call in 256, for a check that is too slow for each.
-    pub(in crate::script) fn is_sample_due(&self) -> bool {
+    pub(crate) fn is_sample_due(&self) -> bool {
         self.samples.replace(self.samples.get().wrapping_add(1)) == 0
     }
 
     /// Asks the host whether the script may continue.
-    pub(in crate::script) fn poll_interrupt(&self) -> mlua::Result<()> {
+    pub(crate) fn poll_interrupt(&self) -> mlua::Result<()> {
         clear_poll_request();
         if self.abort_reason.get().is_some() {
             return Err(ScriptError::Aborted.into());
@@ -139,7 +139,7 @@ impl RunContext {
 
     /// Counts a step of long-running work, and polls for an interrupt periodically or on request.
     #[inline]
-    pub(in crate::script) fn step(&self) -> mlua::Result<()> {
+    pub(crate) fn step(&self) -> mlua::Result<()> {
         let left = self.steps.get() - 1;
         if left > 0 && !is_poll_requested() {
             self.steps.set(left);
@@ -150,31 +150,31 @@ impl RunContext {
     }
 
     /// Fails if Lua's memory use exceeds the limit.
-    pub(in crate::script) fn check_memory(&self, lua: &Lua) -> mlua::Result<()> {
+    pub(crate) fn check_memory(&self, lua: &Lua) -> mlua::Result<()> {
         self.check_size(lua.used_memory())
     }
 
     /// Checks Lua's memory periodically while a decoder creates many small values, one per step.
     #[inline]
-    pub(in crate::script) fn sample_memory(&self, lua: &Lua) -> mlua::Result<()> {
+    pub(crate) fn sample_memory(&self, lua: &Lua) -> mlua::Result<()> {
         if self.steps.get().is_multiple_of(1024) { self.check_memory(lua) } else { Ok(()) }
     }
 
     /// Fails if `size` exceeds `memory_max`.
     #[inline]
-    pub(in crate::script) fn check_size(&self, size: usize) -> mlua::Result<()> {
+    pub(crate) fn check_size(&self, size: usize) -> mlua::Result<()> {
         if size > self.memory_max { Err(no_memory()) } else { Ok(()) }
     }
 
     /// Limit in bytes on a script's reply, and on the arguments of one of its commands. Only values
     /// that are repeated can reach it.
-    pub(in crate::script) fn output_max(&self) -> usize {
+    pub(crate) fn output_max(&self) -> usize {
         self.memory_max.saturating_mul(2)
     }
 }
 
 /// Lua's out-of-memory message.
-pub(in crate::script) const NO_MEMORY: &str = "not enough memory";
+pub(crate) const NO_MEMORY: &str = "not enough memory";
 
 fn no_memory() -> mlua::Error {
     mlua::Error::MemoryError(NO_MEMORY.to_owned())
@@ -185,21 +185,21 @@ fn no_memory() -> mlua::Error {
 /// Under a limit, every string or table that Rust creates can fail, and `mlua` then uses a path
 /// that is several times slower. So the limit applies only while a script's own code runs. Our
 /// functions allocate an amount bounded by their input, or call [`RunContext::check_memory`].
-pub(in crate::script) struct UnlimitedMemoryGuard<'a> {
+pub(crate) struct UnlimitedMemoryGuard<'a> {
     lua: &'a Lua,
     saved_limit: usize,
 }
 
 impl UnlimitedMemoryGuard<'_> {
     /// Lifts the limit of `lua`.
-    pub(in crate::script) fn new(lua: &Lua) -> UnlimitedMemoryGuard<'_> {
+    pub(crate) fn new(lua: &Lua) -> UnlimitedMemoryGuard<'_> {
         UnlimitedMemoryGuard { lua, saved_limit: lua.set_memory_limit(0).unwrap_or_default() }
     }
 
     /// Fails if live values exceed the lifted limit. Lua would notice only at its next allocation,
     /// and a script can keep results without one.
     #[inline]
-    pub(in crate::script) fn check(&self) -> mlua::Result<()> {
+    pub(crate) fn check(&self) -> mlua::Result<()> {
         let is_exceeded = || self.saved_limit > 0 && self.lua.used_memory() > self.saved_limit;
         if is_exceeded() {
             self.lua.gc_collect()?;
@@ -218,7 +218,7 @@ impl Drop for UnlimitedMemoryGuard<'_> {
 }
 
 /// Makes `host`, `run` and `hook` current on this thread while `work` runs.
-pub(in crate::script) fn with_run<T>(
+pub(crate) fn with_run<T>(
     run: &RunContext,
     hook: &PollHook,
     host: &mut dyn LuaHost,
@@ -232,16 +232,16 @@ pub(in crate::script) fn with_run<T>(
 }
 
 /// The current run of this thread.
-pub(in crate::script) fn current_run() -> Option<*const RunContext> {
+pub(crate) fn current_run() -> Option<*const RunContext> {
     RUN.is_set().then(|| RUN.with(std::ptr::from_ref))
 }
 
 /// Whether a script runs on this thread.
-pub(in crate::script) fn is_running() -> bool {
+pub(crate) fn is_running() -> bool {
     CALLS.is_set()
 }
 
 /// Calls `action` with the host of the running script.
-pub(in crate::script) fn with_host<T>(action: impl FnOnce(&mut dyn LuaHost) -> T) -> T {
+pub(crate) fn with_host<T>(action: impl FnOnce(&mut dyn LuaHost) -> T) -> T {
     CALLS.with(|host| action(host))
 }

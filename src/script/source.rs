@@ -86,7 +86,7 @@ impl ScriptSource {
     }
 
     /// Its code.
-    pub(in crate::script) fn code(&self) -> &[u8] {
+    pub(crate) fn code(&self) -> &[u8] {
         &self.text[self.code_offset..]
     }
 }

@@ -24,11 +24,7 @@ const SOURCE_BYTES_PER_POLL: usize = 1024;
 const ITEMS_PER_POLL: usize = 4096;
 
 /// Compiles `source`, which must not be bytecode. If the run is aborted, the source ends early.
-pub(in crate::script) fn load_with_polls(
-    lua: &Lua,
-    source: &[u8],
-    name: &str,
-) -> mlua::Result<Function> {
+pub(crate) fn load_with_polls(lua: &Lua, source: &[u8], name: &str) -> mlua::Result<Function> {
     unsafe extern "C-unwind" fn read(
         _: *mut lua_State,
         pieces: *mut c_void,
@@ -64,7 +60,7 @@ pub(in crate::script) fn load_with_polls(
 ///
 /// The stack has room for a value, and this runs in a protected call.
 #[cold]
-pub(in crate::script) unsafe fn poll_or_throw(state: *mut lua_State) {
+pub(crate) unsafe fn poll_or_throw(state: *mut lua_State) {
     // SAFETY: the engine keeps the run alive until the script has ended.
     unsafe {
         if current_run().is_some_and(|run| (*run).poll_interrupt().is_err()) {
@@ -80,7 +76,7 @@ pub(in crate::script) unsafe fn poll_or_throw(state: *mut lua_State) {
 ///
 /// As for [`poll_or_throw`].
 #[inline]
-pub(in crate::script) unsafe fn poll_at(state: *mut lua_State, count: usize) {
+pub(crate) unsafe fn poll_at(state: *mut lua_State, count: usize) {
     if count.is_multiple_of(ITEMS_PER_POLL) || is_poll_requested() {
         unsafe { poll_or_throw(state) }
     }
@@ -91,7 +87,7 @@ pub(in crate::script) unsafe fn poll_at(state: *mut lua_State, count: usize) {
 /// # Safety
 ///
 /// There is a string at `index`, and `'a` ends before it leaves the stack.
-pub(in crate::script) unsafe fn string<'a>(state: *mut lua_State, index: c_int) -> &'a [u8] {
+pub(crate) unsafe fn string<'a>(state: *mut lua_State, index: c_int) -> &'a [u8] {
     let mut len = 0;
     unsafe {
         let start = ffi::lua_tolstring(state, index, &mut len);
@@ -104,7 +100,7 @@ pub(in crate::script) unsafe fn string<'a>(state: *mut lua_State, index: c_int) 
 /// # Safety
 ///
 /// The stack has room for it.
-pub(in crate::script) unsafe fn push_string(state: *mut lua_State, bytes: &[u8]) {
+pub(crate) unsafe fn push_string(state: *mut lua_State, bytes: &[u8]) {
     // The pointer of an empty slice may dangle, which C does not allow.
     let start = if bytes.is_empty() { c"".as_ptr() } else { bytes.as_ptr().cast::<c_char>() };
     unsafe { ffi::lua_pushlstring_(state, start, bytes.len()) };
@@ -115,7 +111,7 @@ pub(in crate::script) unsafe fn push_string(state: *mut lua_State, bytes: &[u8])
 /// # Safety
 ///
 /// The stack is not empty.
-pub(in crate::script) unsafe fn pop(state: *mut lua_State) {
+pub(crate) unsafe fn pop(state: *mut lua_State) {
     unsafe { ffi::lua_settop(state, -2) };
 }
 
@@ -124,7 +120,7 @@ pub(in crate::script) unsafe fn pop(state: *mut lua_State) {
 /// # Safety
 ///
 /// The stack has room for two values, and this runs in a protected call.
-pub(in crate::script) unsafe fn push_string_table(state: *mut lua_State, strings: &[&[u8]]) {
+pub(crate) unsafe fn push_string_table(state: *mut lua_State, strings: &[&[u8]]) {
     unsafe {
         ffi::lua_createtable(state, strings.len() as c_int, 0);
         for (index, string) in (1..).zip(strings) {

@@ -25,24 +25,24 @@ use super::{bits, json, math_random, msgpack, strings, structs, tables};
 
 /// A Lua state with everything that scripts need.
 #[derive(Debug)]
-pub(in crate::script) struct LuaSandbox {
-    pub(in crate::script) lua: Lua,
-    pub(in crate::script) run: Rc<RunContext>,
-    pub(in crate::script) poll_hook: PollHook,
+pub(crate) struct LuaSandbox {
+    pub(crate) lua: Lua,
+    pub(crate) run: Rc<RunContext>,
+    pub(crate) poll_hook: PollHook,
     /// The read-only proxy of the globals of EVAL scripts.
-    pub(in crate::script) eval: Table,
+    pub(crate) eval: Table,
     /// The real table behind that proxy. KEYS and ARGV are set here.
-    pub(in crate::script) eval_real: Table,
+    pub(crate) eval_real: Table,
     /// The read-only proxy of the globals of library functions.
-    pub(in crate::script) functions: Table,
+    pub(crate) functions: Table,
     /// The metatable of `functions`, which selects the real table behind it.
     functions_metatable: Table,
     functions_real: Table,
     /// Collects the functions that a library registers while it is loaded.
-    pub(in crate::script) registry: FunctionRegistry,
+    pub(crate) registry: FunctionRegistry,
     loading_real: Table,
     /// The message handler that records the error that ends a script.
-    pub(in crate::script) error_handler: Function,
+    pub(crate) error_handler: Function,
 }
 
 /// The error for reading a global that does not exist.
@@ -133,7 +133,7 @@ impl SandboxBuilder {
 
 impl LuaSandbox {
     /// Creates a sandbox that uses at most `memory_max` bytes and reports Redis `version`.
-    pub(in crate::script) fn new(memory_max: usize, version: &str) -> mlua::Result<LuaSandbox> {
+    pub(crate) fn new(memory_max: usize, version: &str) -> mlua::Result<LuaSandbox> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let run = Rc::new(RunContext::new(memory_max));
@@ -173,7 +173,7 @@ impl LuaSandbox {
     }
 
     /// Runs `work`, which loads a library, with the restricted globals of the loading phase.
-    pub(in crate::script) fn with_load_globals<T>(
+    pub(crate) fn with_load_globals<T>(
         &self,
         work: impl FnOnce() -> mlua::Result<T>,
     ) -> mlua::Result<T> {

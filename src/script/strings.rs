@@ -208,7 +208,7 @@ fn rep(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<LuaString> {
 }
 
 /// Installs these functions into `string`. `prelude` is the table that `prelude.lua` returned.
-pub(in crate::script) fn install(
+pub(crate) fn install(
     lua: &Lua,
     run: &Rc<RunContext>,
     prelude: &Table,

@@ -251,7 +251,7 @@ fn unpack(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<MultiValue> {
 }
 
 /// Maximum number of return values: a little less than the Lua stack holds.
-pub(in crate::script) const RESULTS_MAX: usize = 7900;
+pub(crate) const RESULTS_MAX: usize = 7900;
 
 fn size(args: &LuaArgs<'_>) -> mlua::Result<i64> {
     let format = args.string(1)?;
@@ -274,7 +274,7 @@ fn size(args: &LuaArgs<'_>) -> mlua::Result<i64> {
 }
 
 /// Builds the library table.
-pub(in crate::script) fn table(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
+pub(crate) fn table(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let of = Rc::clone(run);
     table.raw_set("pack", lua_function(lua, move |args| pack(args, &of))?)?;

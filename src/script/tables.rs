@@ -30,7 +30,7 @@ const SHORT_SORT: c_int = 4096;
 const SHORT_STRING_SIZE: usize = 1024;
 
 /// Replaces the functions in `globals`. The keys of `proxies` are the read-only tables.
-pub(in crate::script) fn install(lua: &Lua, globals: &Table, proxies: Value) -> mlua::Result<()> {
+pub(crate) fn install(lua: &Lua, globals: &Table, proxies: Value) -> mlua::Result<()> {
     let closure = |body: ffi::lua_CFunction, upvalue: Value| -> mlua::Result<Function> {
         // SAFETY: the upvalue is on the stack, and each body gets the one that it documents.
         unsafe { lua.exec_raw(upvalue, |state| ffi::lua_pushcclosure(state, body, 1)) }

@@ -11,7 +11,7 @@ use super::error_report::until_nul;
 use super::number::to_c_integer;
 use super::run::{AbortReason, RunContext};
 use super::stack::{poll_at, poll_or_throw, pop, push_string, string};
-use crate::resp::reply::{Protocol, Reply};
+use kvorum_resp::reply::{Protocol, Reply};
 
 /// Maximum nesting depth. Redis stops only at the Lua stack limit, thousands of levels deeper than
 /// any client reads.
@@ -26,7 +26,7 @@ const BYTES_PER_CHECK: usize = 256 << 10;
 /// # Safety
 ///
 /// `state` has a value on top and is inside a protected call.
-pub(in crate::script) unsafe fn write(state: *mut lua_State, run: &RunContext, reply: &mut Reply) {
+pub(crate) unsafe fn write(state: *mut lua_State, run: &RunContext, reply: &mut Reply) {
     let start = reply.bytes.len();
     unsafe {
         LuaReplyWriter { run, reply, start, check_at: start + BYTES_PER_CHECK }.value(state, 0)

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::{Instant, timeout_at};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::{Instant, timeout_at};
 
 use super::client_registry::ClientInfo;
 
@@ -90,9 +90,9 @@ impl Drop for PausedGuard<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::time::UnixMs;
-    use crate::server::client_registry::ClientRegistry;
-    use crate::server::origin::ConnectionOrigin;
+    use crate::client_registry::ClientRegistry;
+    use crate::origin::ConnectionOrigin;
+    use kvorum_base::time::UnixMs;
 
     #[tokio::test]
     async fn overlapping_pauses_keep_longest_time_and_strictest_mode() {

@@ -8,19 +8,19 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 
-use crate::base::time::UnixMs;
-use crate::command::acl::user::{DEFAULT_USER, User};
-use crate::node::common::command_trace::ClientDescription;
-use crate::node::common::publish_batch::ChannelKind;
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::pubsub::tracking::Tracker;
-use crate::ring::database::Database;
-use crate::runtime::lock::Mutex;
+use kvorum_base::time::UnixMs;
+use kvorum_command::acl::user::{DEFAULT_USER, User};
+use kvorum_node::common::command_trace::ClientDescription;
+use kvorum_node::common::publish_batch::ChannelKind;
+use kvorum_node::common::reply_queue::ReplyQueue;
+use kvorum_node::pubsub::tracking::Tracker;
+use kvorum_ring::database::Database;
+use kvorum_runtime::lock::Mutex;
 
 use super::origin::{ConnectionOrigin, Endpoint, ListenerRole};
 
 /// The client name of the web console's sessions.
-pub(crate) const CONSOLE_CLIENT_NAME: &str = "kvorum-console";
+pub const CONSOLE_CLIENT_NAME: &str = "kvorum-console";
 
 /// The reply to a client over the connection limit.
 pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
@@ -197,45 +197,45 @@ impl ClientInfo {
     }
 
     /// Whole seconds since it connected.
-    pub fn age_s(&self, now: UnixMs) -> u64 {
+    pub(crate) fn age_s(&self, now: UnixMs) -> u64 {
         now.0.saturating_sub(self.connected_at.0) / 1_000
     }
 
     /// Whole seconds since its last request.
-    pub fn idle_s(&self, now: UnixMs) -> u64 {
+    pub(crate) fn idle_s(&self, now: UnixMs) -> u64 {
         now.0.saturating_sub(self.last_active_ms.load(Ordering::Relaxed)) / 1_000
     }
 
     /// Whether it waits for a key or for the end of a CLIENT PAUSE.
-    pub fn is_blocked(&self) -> bool {
+    pub(crate) fn is_blocked(&self) -> bool {
         self.is_paused.load(Ordering::Relaxed) || self.replies.is_blocked()
     }
 
     /// Whether it has any subscription.
-    pub fn is_subscriber(&self) -> bool {
+    pub(crate) fn is_subscriber(&self) -> bool {
         self.replies.is_subscriber()
     }
 
     /// Bytes of replies and pushes not yet written to the socket.
-    pub fn unread(&self) -> u64 {
+    pub(crate) fn unread(&self) -> u64 {
         let pushed = self.replies.queued_push_size() as u64;
         self.unread.load(Ordering::Relaxed) + pushed
     }
 
     /// Asks the connection to close, and wakes its task.
-    pub fn request_close(&self, request: CloseRequest) {
+    pub(crate) fn request_close(&self, request: CloseRequest) {
         self.close_request.fetch_max(request as u8, Ordering::AcqRel);
         self.wake();
     }
 
     /// Asks the connection to accept pushes from now on, and wakes its task.
-    pub fn request_pushes(&self) {
+    pub(crate) fn request_pushes(&self) {
         self.is_push_requested.store(true, Ordering::Release);
         self.wake();
     }
 
     /// Waits for that request. Relies on the [waker](Self::set_waker) of the connection's task.
-    pub async fn pushes_requested(&self) {
+    pub(crate) async fn pushes_requested(&self) {
         let is_requested = || self.is_push_requested.load(Ordering::Acquire);
         poll_fn(|_| if is_requested() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
@@ -249,7 +249,7 @@ impl ClientInfo {
 
     /// The pending close request. A task that waits for one must [set its waker](Self::set_waker)
     /// before calling this.
-    pub fn close_request(&self) -> Option<CloseRequest> {
+    pub(crate) fn close_request(&self) -> Option<CloseRequest> {
         match self.close_request.load(Ordering::Acquire) {
             0 => None,
             1 => Some(CloseRequest::Finish),
@@ -258,7 +258,7 @@ impl ClientInfo {
     }
 
     /// Sets the waker that requests from other tasks wake.
-    pub fn set_waker(&self, waker: Waker) {
+    pub(crate) fn set_waker(&self, waker: Waker) {
         *self.waker.lock() = Some(waker);
     }
 }
@@ -335,7 +335,7 @@ impl ClientRegistry {
     }
 
     /// Removes a closed connection.
-    pub fn unregister(&self, id: u64) {
+    pub(crate) fn unregister(&self, id: u64) {
         if let Some(client) = self.all.lock().remove(&id) {
             client.replies.close();
         }
@@ -362,7 +362,7 @@ impl ClientRegistry {
     }
 
     /// The number of subscribers.
-    pub fn subscribers(&self) -> usize {
+    pub(crate) fn subscribers(&self) -> usize {
         self.all.lock().values().filter(|client| client.is_subscriber()).count()
     }
 

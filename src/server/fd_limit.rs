@@ -15,7 +15,8 @@ use std::io;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::net::stream::Stream;
+use kvorum_net::stream::Stream;
+use kvorum_runtime::{if_simulated, warn};
 
 /// The limit is never raised above this.
 const LIMIT_MAX: u64 = 1 << 20;
@@ -40,7 +41,7 @@ pub fn raise_limit() {
     if current.is_some_and(|current| current < wanted)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
     {
-        tracing::warn!(%error, "cannot raise the open file limit; it stays at {}", limit());
+        warn!(%error, "cannot raise the open file limit; it stays at {}", limit());
     }
 }
 

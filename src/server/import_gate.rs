@@ -4,13 +4,14 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::config::secret::Secret;
+use kvorum_base::unlikely;
+use kvorum_config::secret::Secret;
 
 use super::client_registry::ClientInfo;
 
 /// Open unless an import at startup is running.
 #[derive(Debug, Default)]
-pub(crate) struct ImportGate {
+pub struct ImportGate {
     is_closed: AtomicBool,
     /// The client name of the importer's connections, and the password that they log in with
     /// whatever the users are.
@@ -19,13 +20,13 @@ pub(crate) struct ImportGate {
 
 impl ImportGate {
     /// Rejects all clients but those of this name.
-    pub(crate) fn admit_only(&self, client_name: String, password: Secret) {
+    pub fn admit_only(&self, client_name: String, password: Secret) {
         self.importer.get_or_init(|| (client_name, password));
         self.is_closed.store(true, Ordering::Release);
     }
 
     /// Admits all clients.
-    pub(crate) fn open(&self) {
+    pub fn open(&self) {
         self.is_closed.store(false, Ordering::Release);
     }
 

@@ -17,8 +17,8 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
 
 /// The estimate is renewed after this many batches, or after this long.
 const BATCHES: u32 = 128;

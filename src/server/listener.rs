@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use socket2::TcpKeepalive;
 use tokio::sync::watch;
-use tracing::{debug, warn};
 
-use crate::net::stream::Stream;
-use crate::runtime::task::{TaskThread, spawn};
-use crate::runtime::time::{Instant, sleep};
+use kvorum_net::stream::Stream;
+use kvorum_runtime::task::{TaskThread, spawn};
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_runtime::{debug, warn};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
@@ -141,7 +141,7 @@ impl Server {
 
     /// Starts a session for a client that has arrived on another port, where TLS has ended. Returns
     /// the client's end of it.
-    pub(crate) fn connect_in_process(
+    pub fn connect_in_process(
         self: &Arc<Server>,
         mut origin: ConnectionOrigin,
     ) -> io::Result<Stream> {

@@ -4,12 +4,13 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use crate::config::settings::Settings;
-use crate::node::access::user_table::UserTable;
+use kvorum_config::settings::Settings;
+use kvorum_node::access::user_table::UserTable;
 
 /// One end of a client's connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Endpoint {
+pub enum Endpoint {
+    /// A TCP address.
     Tcp(SocketAddr),
     /// The path of the listening socket; a client's end has no name.
     Unix(Arc<str>),
@@ -17,7 +18,7 @@ pub(crate) enum Endpoint {
 
 impl Endpoint {
     /// Its IP address. A Unix socket counts as loopback.
-    pub(crate) fn ip(&self) -> IpAddr {
+    pub fn ip(&self) -> IpAddr {
         match self {
             Endpoint::Tcp(address) => address.ip().to_canonical(),
             Endpoint::Unix(_) => Ipv4Addr::LOCALHOST.into(),
@@ -41,7 +42,7 @@ impl fmt::Display for Endpoint {
 
 /// What a listener presents itself as.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ListenerRole {
+pub enum ListenerRole {
     /// A master.
     Client,
     /// A replica: connections start READONLY.
@@ -52,24 +53,27 @@ pub(crate) enum ListenerRole {
 
 /// Where a connection comes from and where it arrived.
 #[derive(Clone, Debug)]
-pub(crate) struct ConnectionOrigin {
-    pub(crate) remote: Endpoint,
-    pub(crate) local: Endpoint,
-    pub(crate) role: ListenerRole,
+pub struct ConnectionOrigin {
+    /// The client's end.
+    pub remote: Endpoint,
+    /// This node's end.
+    pub local: Endpoint,
+    /// The role of the listener that accepted it.
+    pub role: ListenerRole,
     /// Whether the listener speaks TLS.
-    pub(crate) is_tls: bool,
+    pub is_tls: bool,
     /// The user that the client's certificate names, if certificates log clients in.
-    pub(crate) certificate_user: Option<Vec<u8>>,
+    pub certificate_user: Option<Vec<u8>>,
 }
 
 /// The reply to a client that protected mode rejects.
-pub(crate) const DENIED_ERROR: &[u8] = b"-DENIED Kvorum is running in protected mode and has no \
+pub const DENIED_ERROR: &[u8] = b"-DENIED Kvorum is running in protected mode and has no \
     password, so it accepts only clients on its own machine. Set requirepass, or set \
     protected-mode to no if the network is trusted.\r\n";
 
 impl ConnectionOrigin {
     /// A new connection, before any handshake.
-    pub(crate) fn new(
+    pub fn new(
         remote: Endpoint,
         local: Endpoint,
         role: ListenerRole,
@@ -79,7 +83,7 @@ impl ConnectionOrigin {
     }
 
     /// Whether protected mode rejects this connection.
-    pub(crate) fn is_denied(&self, settings: &Settings, users: &UserTable) -> bool {
+    pub fn is_denied(&self, settings: &Settings, users: &UserTable) -> bool {
         settings.protected_mode && users.is_default_nopass() && !self.remote.ip().is_loopback()
     }
 }
@@ -87,7 +91,7 @@ impl ConnectionOrigin {
 #[cfg(test)]
 impl ConnectionOrigin {
     /// A TCP connection between two ports of the loopback address.
-    pub(crate) fn between(remote: u16, local: u16) -> ConnectionOrigin {
+    pub fn between(remote: u16, local: u16) -> ConnectionOrigin {
         let endpoint = |port| Endpoint::Tcp((Ipv4Addr::LOCALHOST, port).into());
         ConnectionOrigin::new(endpoint(remote), endpoint(local), ListenerRole::Client, false)
     }

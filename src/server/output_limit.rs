@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::warn;
-
-use crate::config::output_limit::SoftLimit;
-use crate::runtime::time::{Instant, sleep};
+use kvorum_config::output_limit::SoftLimit;
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_runtime::warn;
 
 use super::Server;
 use super::client_registry::CloseRequest;

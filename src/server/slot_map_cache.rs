@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::id::NodeId;
-use crate::command::spec::handler::Cluster;
-use crate::node::cluster::advertised_address::{ClientAddresses, MemberPorts};
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::topology::Epoch;
-use crate::runtime::lock::Mutex;
+use kvorum_base::id::NodeId;
+use kvorum_command::spec::handler::Cluster;
+use kvorum_node::cluster::advertised_address::{ClientAddresses, MemberPorts};
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::topology::Epoch;
+use kvorum_runtime::lock::Mutex;
 
 /// Maximum number of cached replies: each command in each protocol, for a few local addresses.
 const ENTRIES_MAX: usize = 24;

@@ -8,16 +8,17 @@ use std::task::{Context, Poll, ready};
 
 use rustix::io::Errno;
 
-use crate::config::bind::{BindAddress, BindAddresses};
-use crate::config::settings::Settings;
-use crate::net::listener::{Accepted, Listener, SocketFile};
-use crate::net::stream::Stream;
+use kvorum_config::bind::{BindAddress, BindAddresses};
+use kvorum_config::settings::Settings;
+use kvorum_net::listener::{Accepted, Listener, SocketFile};
+use kvorum_net::stream::Stream;
+use kvorum_runtime::info;
 
 use super::origin::{ConnectionOrigin, Endpoint, ListenerRole};
 
 /// All sockets on which a node accepts clients.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientListeners {
+pub struct ClientListeners {
     all: Arc<[ClientListener]>,
     /// The listener to poll first, so that a busy one does not starve the others.
     next: usize,
@@ -31,7 +32,7 @@ enum ClientListener {
 
 impl ClientListeners {
     /// Opens the sockets that `settings` name.
-    pub(crate) async fn open(settings: &Settings) -> io::Result<ClientListeners> {
+    pub async fn open(settings: &Settings) -> io::Result<ClientListeners> {
         let mut all = Vec::new();
         let ports = [
             (settings.open_port(), "port", ListenerRole::Client, false),
@@ -75,7 +76,7 @@ impl ClientListeners {
     }
 
     /// The addresses, for the log.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let address = |listener: &ClientListener| match listener {
             ClientListener::Tcp { listener, is_tls, .. } => Some(format!(
                 "{}{}",
@@ -88,7 +89,7 @@ impl ClientListeners {
     }
 
     /// An address of the client port without TLS, preferably one that loopback reaches.
-    pub(crate) fn plain_address(&self) -> Option<SocketAddr> {
+    pub fn plain_address(&self) -> Option<SocketAddr> {
         let address = |listener: &ClientListener| match listener {
             ClientListener::Tcp { listener, role: ListenerRole::Client, is_tls: false } => {
                 listener.local_addr().ok()
@@ -100,7 +101,7 @@ impl ClientListeners {
     }
 
     /// Waits for a connection on any socket; a TLS one still needs its handshake. Cancel-safe.
-    pub(crate) async fn accept(&mut self) -> io::Result<(Stream, ConnectionOrigin)> {
+    pub async fn accept(&mut self) -> io::Result<(Stream, ConnectionOrigin)> {
         poll_fn(|context| {
             for _ in 0..self.all.len() {
                 let listener = &self.all[self.next];
@@ -136,7 +137,7 @@ impl ClientListener {
 }
 
 /// Listens on `port` at each address. `flag` is the port's setting, for error messages.
-pub(crate) fn listen_tcp(
+pub fn listen_tcp(
     addresses: &BindAddresses,
     port: u16,
     flag: &str,
@@ -150,7 +151,7 @@ pub(crate) fn listen_tcp(
         match Listener::bind(address, is_v6_only || has_v4, backlog) {
             Ok(listener) => listeners.push(listener),
             Err(why) if is_optional && is_address_missing(&why) => {
-                tracing::info!("not listening on the optional address {address}: {why}");
+                info!("not listening on the optional address {address}: {why}");
             }
             Err(why) => return Err(explain(&why, address, flag)),
         }

@@ -11,20 +11,20 @@ use std::time::Duration;
 use rustls::{ServerConfig, ServerConnection};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
-use tracing::{debug, info, warn};
 
-use crate::config::error::SetupError;
-use crate::config::tls::certificate::CertificateInfo;
-use crate::config::tls::explain::explain;
-use crate::config::tls::files::ServerFiles;
-use crate::config::tls::peer::PeerTlsConfig;
-use crate::config::tls::{ClientAuth, TlsSettings};
-use crate::net::stream::Stream;
-use crate::net::tls_session::TlsSession;
-use crate::node::common::clock;
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::thread;
-use crate::runtime::time::{Instant, timeout};
+use kvorum_config::error::SetupError;
+use kvorum_config::tls::certificate::CertificateInfo;
+use kvorum_config::tls::explain::explain;
+use kvorum_config::tls::files::ServerFiles;
+use kvorum_config::tls::peer::PeerTlsConfig;
+use kvorum_config::tls::{ClientAuth, TlsSettings};
+use kvorum_net::stream::Stream;
+use kvorum_net::tls_session::TlsSession;
+use kvorum_node::common::clock;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::thread;
+use kvorum_runtime::time::{Instant, timeout};
+use kvorum_runtime::{debug, info, warn};
 
 use super::origin::ConnectionOrigin;
 
@@ -109,7 +109,7 @@ fn now_s() -> i64 {
 }
 
 /// The TLS state of all listeners of a node.
-pub(crate) struct TlsAcceptor {
+pub struct TlsAcceptor {
     loaded: RwLock<Arc<LoadedTls>>,
     /// Held during a reload, so that an older one cannot undo CONFIG SET.
     reload_lock: Mutex<()>,
@@ -126,7 +126,7 @@ impl fmt::Debug for TlsAcceptor {
 impl TlsAcceptor {
     /// Loads the files, and watches them from now on. `None` if nothing uses them. An expired
     /// certificate does not stop the start, because peers and other clients still need the node.
-    pub(crate) fn start(settings: &TlsSettings) -> io::Result<Option<Arc<TlsAcceptor>>> {
+    pub fn start(settings: &TlsSettings) -> io::Result<Option<Arc<TlsAcceptor>>> {
         if !settings.is_enabled() {
             return Ok(None);
         }
@@ -151,7 +151,7 @@ impl TlsAcceptor {
     }
 
     /// The current certificates for the links between nodes; `None` without `tls-cluster`.
-    pub(crate) fn peer_config(&self) -> Option<PeerTlsConfig> {
+    pub fn peer_config(&self) -> Option<PeerTlsConfig> {
         self.current().peers.clone()
     }
 
@@ -197,7 +197,7 @@ impl TlsAcceptor {
     }
 
     /// Runs the handshake if the connection has arrived on a TLS listener. `None` if it has failed.
-    pub(crate) async fn secure(
+    pub async fn secure(
         acceptor: Option<&TlsAcceptor>,
         stream: Stream,
         origin: &mut ConnectionOrigin,
@@ -206,7 +206,7 @@ impl TlsAcceptor {
     }
 
     /// Like [`TlsAcceptor::secure`], but accepts a client without a certificate.
-    pub(crate) async fn secure_admin(
+    pub async fn secure_admin(
         acceptor: Option<&TlsAcceptor>,
         stream: Stream,
         origin: &mut ConnectionOrigin,

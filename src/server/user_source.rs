@@ -3,15 +3,15 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::command::acl::file::parse_users;
-use crate::command::acl::selector::RuleOptions;
-use crate::command::acl::user::PasswordHash;
-use crate::config::error::SetupError;
-use crate::config::settings::Settings;
-use crate::meta::users::UserDocument;
-use crate::node::Node;
-use crate::node::access::user_change::{contradicts_password, document_of};
-use crate::node::access::user_table::UserTable;
+use kvorum_command::acl::file::parse_users;
+use kvorum_command::acl::selector::RuleOptions;
+use kvorum_command::acl::user::PasswordHash;
+use kvorum_config::error::SetupError;
+use kvorum_config::settings::Settings;
+use kvorum_meta::users::UserDocument;
+use kvorum_node::Node;
+use kvorum_node::access::user_change::{contradicts_password, document_of};
+use kvorum_node::access::user_table::UserTable;
 
 /// Why a node may have no users.
 pub(super) const OPEN_PEER_PORT: &str = "users would protect nothing, because other machines can use \
@@ -29,7 +29,7 @@ fn password_hash(settings: &Settings) -> Option<PasswordHash> {
 ///
 /// # Errors
 /// What is wrong, and where. It quotes no rule.
-pub(crate) fn read_users(settings: &Settings) -> Result<Option<UserDocument>, String> {
+pub fn read_users(settings: &Settings) -> Result<Option<UserDocument>, String> {
     let Some((text, source)) = settings.acl.read()? else { return Ok(None) };
     let users = parse_users(text.as_bytes(), rule_options(settings));
     let users = document_of(&users.map_err(|(line, why)| format!("{source}:{line}: {why}"))?);
@@ -43,7 +43,7 @@ pub(crate) fn read_users(settings: &Settings) -> Result<Option<UserDocument>, St
 }
 
 /// The users of a node that is not a member of a cluster yet.
-pub(crate) fn table_before_join(settings: &Settings, file: Option<&UserDocument>) -> UserTable {
+pub fn table_before_join(settings: &Settings, file: Option<&UserDocument>) -> UserTable {
     let document = Arc::new(file.cloned().unwrap_or_default());
     UserTable::default().successor(document, password_hash(settings), true)
 }
@@ -52,7 +52,7 @@ pub(crate) fn table_before_join(settings: &Settings, file: Option<&UserDocument>
 ///
 /// # Errors
 /// A file cannot be used, or there are users although the peer port is open.
-pub(crate) async fn start_access_control(
+pub async fn start_access_control(
     node: &Node,
     settings: &Settings,
     file: Option<UserDocument>,

@@ -10,7 +10,7 @@ use crate::support::bank::Bank;
 use crate::support::client::{Client, Value, pairs};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
-use crate::transfer::backup::tests::strings_in;
+use kvorum_transfer::backup::fixtures::strings_in;
 
 const WITHIN: Duration = Duration::from_secs(60);
 const ACCOUNTS: u64 = 60;

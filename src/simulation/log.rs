@@ -7,7 +7,7 @@ use std::{env, fmt, fs, io};
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::fmt::format::Writer;
 
-use crate::runtime::simulator;
+use kvorum_runtime::simulator;
 
 thread_local! {
     static LOG: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use tempfile::NamedTempFile;
 
-use crate::base::restore_marker::RESTORE_MARKER;
 use crate::harness::Totals;
-use crate::net::simulated::set_client_round_trip;
 use crate::platform::{Instant, thread};
-use crate::rdb::Dialect;
 use crate::simulation::seeds::{simulate, simulate_setups};
 use crate::support::admin::coordinator;
 use crate::support::client::{Client, Value, pairs};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
-use crate::transfer::backup::restore::{Restore, RestoreScope};
-use crate::transfer::backup::tests::file_of;
-use crate::transfer::connection::{Credentials, ServerAddress};
-use crate::transfer::export::export_cluster;
-use crate::transfer::file::{Destination, import_path};
-use crate::transfer::report::{ProgressDisplay, TransferReport};
-use crate::transfer::target::TargetCluster;
+use kvorum_base::restore_marker::RESTORE_MARKER;
+use kvorum_net::simulated::set_client_round_trip;
+use kvorum_rdb::Dialect;
+use kvorum_transfer::backup::fixtures::file_of;
+use kvorum_transfer::backup::restore::{Restore, RestoreScope};
+use kvorum_transfer::connection::{Credentials, ServerAddress};
+use kvorum_transfer::export::export_cluster;
+use kvorum_transfer::file::{Destination, import_path};
+use kvorum_transfer::report::{ProgressDisplay, TransferReport};
+use kvorum_transfer::target::TargetCluster;
 
 const WITHIN: Duration = Duration::from_secs(120);
 const ROUND_TRIP: Duration = Duration::from_millis(10);

@@ -19,9 +19,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::harness::Totals;
-use crate::linear::txn::DISABLED_RULE;
-use crate::runtime::simulator;
 use crate::support::env::env_or;
+use kvorum_linear::txn::DISABLED_RULE;
+use kvorum_runtime::simulator;
 
 use super::log;
 

@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 
 use tikv_jemalloc_sys::{mallctlbymib, mallctlnametomib};
 
-use crate::base::relocation::RelocationAdvisor;
+use kvorum_base::relocation::RelocationAdvisor;
 
 /// A slab is sparse if more than this part of it is free.
 const SPARSE_DIVISOR: usize = 16;

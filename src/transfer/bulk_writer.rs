@@ -7,10 +7,10 @@
 use std::io;
 use std::mem;
 
-use crate::net::resp_connection::{RespConnection, put_request};
-use crate::resp::value::RespValue;
+use kvorum_net::resp_connection::{RespConnection, put_request};
+use kvorum_resp::value::RespValue;
 
-use super::connection::Requester;
+use super::connection::{Requester, set_write_deadline};
 use super::key_write::{KeyWrite, WriteMode, WriteOutcome};
 use super::target::{TargetCluster, diverged};
 use super::write_deadline::WriteDeadline;
@@ -131,7 +131,7 @@ impl WriteChannel {
             absent => absent.insert(target.connect()?),
         };
         self.deadline = target.write_deadline(self.in_flight.size);
-        connection.set_write_deadline(self.deadline.filter(|_| self.in_flight.has_only_keys()));
+        set_write_deadline(connection, self.deadline.filter(|_| self.in_flight.has_only_keys()));
         let mut requests = Vec::with_capacity(2 * BATCH_SIZE);
         for write in &self.in_flight.writes {
             match write {
@@ -163,7 +163,7 @@ impl WriteChannel {
         let timer = target.retry_timer();
         while !self.in_flight.writes.is_empty() {
             self.connection.iter_mut().for_each(|it| {
-                it.set_write_deadline(self.deadline.filter(|_| self.in_flight.has_only_keys()))
+                set_write_deadline(it, self.deadline.filter(|_| self.in_flight.has_only_keys()))
             });
             if let Some(RespValue::Error(text)) = self.receive() {
                 return Err(io::Error::other(format!("SELECT: {}", printable(&text))));

@@ -11,9 +11,9 @@
 
 use bytes::Bytes;
 
-use crate::command::spec::parse::is_keyword;
-use crate::command::spec::{ExecKind, Spec};
-use crate::resp::value::RespValue;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_resp::value::RespValue;
 
 use super::scope_map::{MarkerScope, ScopeMap};
 

@@ -8,10 +8,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::command::spec::parse::is_keyword;
-use crate::resp::value::RespValue;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_resp::value::RespValue;
 
-use crate::net::resp_connection::FrameReader;
+use kvorum_net::resp_connection::FrameReader;
 
 /// Maximum length of an annotation, such as `#TS:1700000000`.
 const ANNOTATION_SIZE_MAX: usize = 64 << 10;
@@ -102,7 +102,7 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
-    use crate::transfer::deadline::HeldDeadlines;
+    use crate::deadline::HeldDeadlines;
 
     const LOG: &[u8] =
         b"#TS:1\r\n*3\r\n$6\r\nEXPIRE\r\n$1\r\nk\r\n$1\r\n5\r\n*1\r\n$5\r\nMULTI\r\n\

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::command::spec::error::EXEC_ABORT_PREFIX;
-use crate::config::tls::connector::TlsConnector;
-use crate::net::blocking::{BlockingStream, Timeout};
-use crate::net::resp_connection::RespConnection;
-use crate::resp::value::RespValue;
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
+use kvorum_config::tls::connector::TlsConnector;
+use kvorum_net::blocking::{BlockingStream, Timeout};
+use kvorum_net::resp_connection::RespConnection;
+use kvorum_resp::value::RespValue;
 
 use super::write_deadline::WriteDeadline;
 use super::{about, printable};
@@ -104,7 +104,7 @@ pub(super) fn info_value<'a>(text: &'a str, field: &str) -> Option<&'a str> {
 }
 
 /// A field of a map, which RESP2 sends as an array of names and values.
-pub(crate) fn map_field<'a>(map: &'a RespValue, name: &str) -> Option<&'a RespValue> {
+pub fn map_field<'a>(map: &'a RespValue, name: &str) -> Option<&'a RespValue> {
     let mut pairs = map.as_items()?.chunks_exact(2);
     pairs.find(|pair| pair[0].as_bytes() == Some(name.as_bytes())).map(|pair| &pair[1])
 }
@@ -136,74 +136,74 @@ pub(super) struct TransactionRejection {
     pub(super) request: Option<usize>,
 }
 
-impl RespConnection {
-    /// Connects, and authenticates if there is a user or a password. The server may be silent for
-    /// `silence_max`.
-    pub(super) fn open(
-        address: &ServerAddress,
-        credentials: &Credentials,
-        silence_max: Duration,
-    ) -> io::Result<RespConnection> {
-        let tls =
-            credentials.tls.as_ref().map(|tls| tls.connection_to(&address.host)).transpose()?;
-        let at = (address.host.as_str(), address.port);
-        let mut stream = BlockingStream::connect(at, tls, Timeout::Each(CONNECT_TIMEOUT))?;
-        stream.timeout = Timeout::Each(HANDSHAKE_TIMEOUT);
-        stream.send(&[])?;
-        stream.timeout = Timeout::Each(silence_max);
-        let mut connection = RespConnection::new(stream);
-        let Credentials { user, password, .. } = credentials;
-        if user.is_some() || password.is_some() {
-            connection.authenticate(user.as_deref(), password.as_deref().unwrap_or_default())?;
-        }
-        Ok(connection)
+/// Connects, and authenticates if there is a user or a password. The server may be silent for
+/// `silence_max`.
+pub(super) fn open_connection(
+    address: &ServerAddress,
+    credentials: &Credentials,
+    silence_max: Duration,
+) -> io::Result<RespConnection> {
+    let tls = credentials.tls.as_ref().map(|tls| tls.connection_to(&address.host)).transpose()?;
+    let at = (address.host.as_str(), address.port);
+    let mut stream = BlockingStream::connect(at, tls, Timeout::Each(CONNECT_TIMEOUT))?;
+    stream.timeout = Timeout::Each(HANDSHAKE_TIMEOUT);
+    stream.send(&[])?;
+    stream.timeout = Timeout::Each(silence_max);
+    let mut connection = RespConnection::new(stream);
+    let Credentials { user, password, .. } = credentials;
+    if user.is_some() || password.is_some() {
+        authenticate(&mut connection, user.as_deref(), password.as_deref().unwrap_or_default())?;
     }
+    Ok(connection)
+}
 
-    /// Limits the wait for the replies to writes with this deadline. Those may be repeated at another
-    /// node, so a silent one is given up early.
-    pub(super) fn set_write_deadline(&mut self, deadline: Option<WriteDeadline>) {
-        self.stream().timeout =
-            Timeout::Each(deadline.map_or(SILENCE_MAX, WriteDeadline::silence_max));
+/// Limits the wait for the replies to writes with this deadline. Those may be repeated at another
+/// node, so a silent one is given up early.
+pub(super) fn set_write_deadline(connection: &mut RespConnection, deadline: Option<WriteDeadline>) {
+    connection.stream().timeout =
+        Timeout::Each(deadline.map_or(SILENCE_MAX, WriteDeadline::silence_max));
+}
+
+/// Sends AUTH. The error omits the reply, which may quote the password.
+fn authenticate(
+    connection: &mut RespConnection,
+    user: Option<&[u8]>,
+    password: &[u8],
+) -> io::Result<()> {
+    let args: Vec<&[u8]> = [b"AUTH".as_slice()].into_iter().chain(user).chain([password]).collect();
+    match connection.ask(&args)? {
+        RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
+        RespValue::Error(_) => {
+            Err(io::Error::new(ErrorKind::PermissionDenied, "the password was rejected"))
+        }
+        _ => Ok(()),
     }
+}
 
-    /// Sends AUTH. The error omits the reply, which may quote the password.
-    fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> io::Result<()> {
-        let args: Vec<&[u8]> =
-            [b"AUTH".as_slice()].into_iter().chain(user).chain([password]).collect();
-        match self.ask(&args)? {
-            RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
-            RespValue::Error(_) => {
-                Err(io::Error::new(ErrorKind::PermissionDenied, "the password was rejected"))
-            }
-            _ => Ok(()),
+/// Queues a transaction of encoded requests.
+pub(super) fn send_transaction(connection: &mut RespConnection, requests: &[u8]) {
+    connection.send(&[b"MULTI"]);
+    connection.send_encoded(requests);
+    connection.send(&[b"EXEC"]);
+}
+
+/// The replies to a transaction of `count` requests, or the error that rejected all of it.
+pub(super) fn receive_transaction(
+    connection: &mut RespConnection,
+    count: usize,
+) -> io::Result<Result<Vec<RespValue>, TransactionRejection>> {
+    let mut rejection = None;
+    for nth in 0..=count {
+        if let RespValue::Error(text) = connection.receive()? {
+            rejection.get_or_insert(TransactionRejection { text, request: nth.checked_sub(1) });
         }
     }
-
-    /// Queues a transaction of encoded requests.
-    pub(super) fn send_transaction(&mut self, requests: &[u8]) {
-        self.send(&[b"MULTI"]);
-        self.send_encoded(requests);
-        self.send(&[b"EXEC"]);
-    }
-
-    /// The replies to a transaction of `count` requests, or the error that rejected all of it.
-    pub(super) fn receive_transaction(
-        &mut self,
-        count: usize,
-    ) -> io::Result<Result<Vec<RespValue>, TransactionRejection>> {
-        let mut rejection = None;
-        for nth in 0..=count {
-            if let RespValue::Error(text) = self.receive()? {
-                rejection.get_or_insert(TransactionRejection { text, request: nth.checked_sub(1) });
-            }
+    match connection.receive()? {
+        RespValue::Array(replies) if replies.len() == count => Ok(Ok(replies)),
+        RespValue::Error(text) => {
+            Ok(Err(rejection.unwrap_or(TransactionRejection { text, request: None })))
         }
-        match self.receive()? {
-            RespValue::Array(replies) if replies.len() == count => Ok(Ok(replies)),
-            RespValue::Error(text) => {
-                Ok(Err(rejection.unwrap_or(TransactionRejection { text, request: None })))
-            }
-            _ => Err(io::Error::other("unexpected reply to EXEC")),
-        }
+        _ => Err(io::Error::other("unexpected reply to EXEC")),
     }
 }
 

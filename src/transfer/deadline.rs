@@ -10,11 +10,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
-use crate::command::spec::parse::is_keyword;
-use crate::rdb::value::RdbValue;
-use crate::rdb::{Dialect, payload};
-use crate::resp::value::RespValue;
+use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_rdb::value::RdbValue;
+use kvorum_rdb::{Dialect, payload};
+use kvorum_resp::value::RespValue;
 
 use super::bulk_writer::BulkWriter;
 use super::key_scan::{ask_each, dump_keys, for_each_page};

@@ -4,9 +4,9 @@
 
 use std::io::{self, Write};
 
-use crate::rdb::Dialect;
-use crate::rdb::encode::{clamp_field_deadlines, drop_active_times, has_listpack_edge_size};
-use crate::rdb::file::{KeyHeader, RdbWriter};
+use kvorum_rdb::Dialect;
+use kvorum_rdb::encode::{clamp_field_deadlines, drop_active_times, has_listpack_edge_size};
+use kvorum_rdb::file::{KeyHeader, RdbWriter};
 
 use super::backup::marker::is_restore_marker;
 use super::connection::Requester;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
 
-use crate::rdb::file::{has_compression_envelope, has_header};
-use crate::resp::inline::{self, ArgRanges};
+use kvorum_rdb::file::{has_compression_envelope, has_header};
+use kvorum_resp::inline::{self, ArgRanges};
 
 use super::about;
 use super::backup::blocks::MAGIC as BACKUP_MAGIC;

@@ -21,8 +21,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::base::size::format_bytes;
-use crate::resp::value::RespValue;
+use kvorum_base::size::format_bytes;
+use kvorum_resp::value::RespValue;
 
 use super::about;
 use super::command_stream::CommandReader;

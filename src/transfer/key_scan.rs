@@ -5,10 +5,10 @@ use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
 
-use crate::command::key::dump::native_payload_as_rdb;
-use crate::rdb::value::RdbValue;
-use crate::rdb::{Dialect, payload};
-use crate::resp::value::RespValue;
+use kvorum_command::key::dump::native_payload_as_rdb;
+use kvorum_rdb::value::RdbValue;
+use kvorum_rdb::{Dialect, payload};
+use kvorum_resp::value::RespValue;
 
 use super::connection::{Requester, is_temporary, successful};
 use super::report::TransferReport;

@@ -1,6 +1,6 @@
 //! The request that writes a key or a part of one, and what its reply means.
 //!
-//! It is a [KV.RESTORE or KV.RESTOREPART](crate::command::kv::restore). Where a node is older or
+//! It is a [KV.RESTORE or KV.RESTOREPART](kvorum_command::kv::restore). Where a node is older or
 //! the user may not run those, it is a *plain* SET, RESTORE or KV.SET, which has no deadline and
 //! does not remove the copies of an earlier attempt.
 
@@ -9,15 +9,15 @@ use std::io;
 
 use smallvec::SmallVec;
 
-use crate::command::key::dump::rdb_as_native_payload;
-use crate::command::kv::restore::LATE_ERROR;
-use crate::net::resp_connection::{RespConnection, put_request};
-use crate::rdb::file::KeyHeader;
-use crate::rdb::value::RdbValue;
-use crate::rdb::{Dialect, payload};
-use crate::resp::value::RespValue;
+use kvorum_command::key::dump::rdb_as_native_payload;
+use kvorum_command::kv::restore::LATE_ERROR;
+use kvorum_net::resp_connection::{RespConnection, put_request};
+use kvorum_rdb::file::KeyHeader;
+use kvorum_rdb::value::RdbValue;
+use kvorum_rdb::{Dialect, payload};
+use kvorum_resp::value::RespValue;
 
-use super::connection::{Requester, is_temporary, is_uncertain};
+use super::connection::{Requester, is_temporary, is_uncertain, set_write_deadline};
 use super::target::TargetCluster;
 use super::write_deadline::WriteDeadline;
 use super::{parse_number, printable};
@@ -189,7 +189,7 @@ impl<'t> SerialWriter<'t> {
         let mut request = Vec::new();
         self.deadline = self.target.write_deadline(write.size());
         write.encode(self.deadline, &mut request);
-        connection.set_write_deadline(self.deadline);
+        set_write_deadline(connection, self.deadline);
         connection.send_encoded(&request);
         Ok(WriteOutcome::of(connection.receive().ok(), self.deadline, self.target))
     }

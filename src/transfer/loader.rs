@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead};
 use std::sync::PoisonError;
 
-use crate::base::limits::{COLLECTION_SIZE_MAX, VALUE_SIZE_MAX};
-use crate::base::restore_marker::RESTORE_MARKER;
-use crate::base::size::format_bytes;
-use crate::rdb::decode::{PartSink, ValueOutcome};
-use crate::rdb::file::{KeyHeader, RdbReader, RdbRecord};
-use crate::rdb::payload;
-use crate::rdb::value::{RdbValue, ValuePart};
-use crate::resp::value::RespValue;
+use kvorum_base::limits::{COLLECTION_SIZE_MAX, VALUE_SIZE_MAX};
+use kvorum_base::restore_marker::RESTORE_MARKER;
+use kvorum_base::size::format_bytes;
+use kvorum_rdb::decode::{PartSink, ValueOutcome};
+use kvorum_rdb::file::{KeyHeader, RdbReader, RdbRecord};
+use kvorum_rdb::payload;
+use kvorum_rdb::value::{RdbValue, ValuePart};
+use kvorum_resp::value::RespValue;
 
 use super::backup::marker::{RestoreMarker, is_restore_marker};
 use super::bulk_writer::{BulkWriter, KeptKey};
@@ -261,7 +261,9 @@ impl<'a> KeyLoader<'a> {
         let Some(last) = value.piece else { return Ok(()) };
         let size_max = match &last {
             RdbValue::String(string) if string.len() > VALUE_SIZE_MAX => Some(VALUE_SIZE_MAX),
-            _ => (value.total_size > COLLECTION_SIZE_MAX).then_some(COLLECTION_SIZE_MAX),
+            _ => {
+                (value.total_size > COLLECTION_SIZE_MAX.get()).then_some(COLLECTION_SIZE_MAX.get())
+            }
         };
         if let Some(size_max) = size_max {
             self.add_unsupported(&key, &format!("larger than {}", format_bytes(size_max as u64)));
@@ -291,7 +293,8 @@ impl<'a> KeyLoader<'a> {
             held.has_fields |= field.expire_at.is_some();
             field.expire_at = field.expire_at.map(hold);
         }
-        let target = self.writable_target().filter(|_| value.total_size <= COLLECTION_SIZE_MAX);
+        let target =
+            self.writable_target().filter(|_| value.total_size <= COLLECTION_SIZE_MAX.get());
         let piece_size_max = match (&part, target) {
             (ValuePart::StreamEnd(_), _) => usize::MAX,
             (ValuePart::String(_), _) => 0,

@@ -18,14 +18,14 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::resp::value::RespValue;
+use kvorum_resp::value::RespValue;
 
 use super::bulk_writer::BulkWriter;
 use super::connection::successful;
 use super::key_scan::{PAGE_KEYS_MAX, ask_each};
 use super::scope_map::{MAIN_MARKER, MarkerScope, ScopeMap};
 use super::target::{TargetCluster, diverged};
-use crate::net::resp_connection::RespConnection;
+use kvorum_net::resp_connection::RespConnection;
 
 /// The offset up to which `stream` is applied, for each scope that has had a command.
 pub(super) fn read_markers(

@@ -11,7 +11,7 @@ use std::io::{self, BufRead, Read, Write};
 
 use super::connection::Requester;
 use super::{parse_number, printable};
-use crate::net::resp_connection::{RespConnection, closed};
+use kvorum_net::resp_connection::{RespConnection, closed};
 
 const LINE_SIZE_MAX: u64 = 1 << 10;
 const MARK_SIZE: usize = 40;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use socket2::Socket;
 
-use crate::net::blocking::Timeout;
+use kvorum_net::blocking::Timeout;
 
 use super::about;
 use super::connection::SILENCE_MAX;
@@ -20,7 +20,7 @@ use super::psync::{SyncAnswer, acknowledge, await_snapshot, copy_snapshot, reque
 use super::source::{LiveSource, SlotRanges};
 use super::spool::{SegmentWriter, SpoolDir};
 use super::target::diverged;
-use crate::net::resp_connection::{RespConnection, closed};
+use kvorum_net::resp_connection::{RespConnection, closed};
 
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);

@@ -13,15 +13,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::base::limits::{REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX};
-use crate::command::spec::parse::is_keyword;
-use crate::command::table::resolve;
-use crate::resp::value::RespValue;
+use kvorum_base::limits::{REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX};
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::table::resolve;
+use kvorum_resp::value::RespValue;
 
 use super::bulk_writer::BulkWriter;
 use super::command_split::{CommandPart, ScratchCopy, split_command};
 use super::command_stream::StreamedCommand;
-use super::connection::{is_temporary, is_uncertain, successful};
+use super::connection::{
+    is_temporary, is_uncertain, receive_transaction, send_transaction, successful,
+};
 use super::deadline::HeldDeadlines;
 use super::key_scan::for_each_page;
 use super::progress_marker::{parse_marker, read_markers};
@@ -32,7 +34,7 @@ use super::source_check::slots_moved;
 use super::stream_options::drop_replica_options;
 use super::target::{DIVERGED, RetryTimer, TargetCluster, diverged, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
-use crate::net::resp_connection::{RespConnection, put_request};
+use kvorum_net::resp_connection::{RespConnection, put_request};
 
 const BATCH_COMMANDS_MIN: usize = 16;
 const BATCH_COMMANDS_MAX: usize = 1_024;
@@ -366,13 +368,13 @@ impl<'t> Replayer<'t> {
         let mut sent = Vec::new();
         for (&scope, commands) in &self.batch {
             let body = self.build_transaction(&mut attempt, scope, commands, report)?;
-            attempt.connection.send_transaction(&body.requests);
+            send_transaction(&mut attempt.connection, &body.requests);
             sent.push((scope, body.origins));
         }
         // Every reply is read, since only this attempt can learn of a command that has failed.
         let mut failure = None;
         for (scope, origins) in sent {
-            let replies = match attempt.connection.receive_transaction(origins.len())? {
+            let replies = match receive_transaction(&mut attempt.connection, origins.len())? {
                 Ok(replies) => replies,
                 Err(rejection) => {
                     let index = rejection.request.and_then(|nth| origins[nth]).unwrap_or(0);
@@ -438,8 +440,8 @@ impl<'t> Replayer<'t> {
         let (scope, mut body) = (self.scopes.scope_of(&copy.original), TransactionBody::default());
         copy.read_requests().iter().for_each(|args| body.push(command.database, args, Some(0)));
         body.push(0, &["HGETALL".into(), self.scopes.marker_key(scope)], None);
-        connection.send_transaction(&body.requests);
-        let replies = connection.receive_transaction(body.origins.len())?;
+        send_transaction(connection, &body.requests);
+        let replies = receive_transaction(connection, body.origins.len())?;
         let mut replies = replies.map_err(|rejection| self.explain(command, &rejection.text))?;
         let end = parse_marker(replies.pop().expect("one for each request"), &self.stream)?;
         if end > Some(command.offsets.start) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::base::size::{format_bytes, format_thousands};
+use kvorum_base::size::{format_bytes, format_thousands};
 
 /// The most unsupported items that are listed by name.
 const NAMED_MAX: usize = 100;
@@ -46,7 +46,7 @@ pub struct TransferReport {
     /// Whether a backup may do without keys that no reachable node has.
     pub allows_partial: bool,
     /// Asks the operator whether to take a risk.
-    pub(crate) confirm: fn(&str) -> bool,
+    pub confirm: fn(&str) -> bool,
     pub(super) is_stale: bool,
     started_at: Instant,
     shown_at: Instant,

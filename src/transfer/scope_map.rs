@@ -14,10 +14,10 @@ use std::io;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::base::limits::SLOTS;
-use crate::base::restore_marker::FOLLOW_MARKER;
-use crate::resp::value::RespValue;
-use crate::ring::slot::slot_of;
+use kvorum_base::limits::SLOTS;
+use kvorum_base::restore_marker::FOLLOW_MARKER;
+use kvorum_resp::value::RespValue;
+use kvorum_ring::slot::slot_of;
 
 use super::connection::{map_field, successful};
 use super::target::{TargetCluster, is_spread};

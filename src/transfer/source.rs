@@ -4,17 +4,17 @@ use std::io::{self, ErrorKind};
 
 use parking_lot::Mutex;
 
-use crate::base::limits::SLOTS;
-use crate::config::tls::connector::TlsConnector;
-use crate::resp::value::RespValue;
-use crate::ring::slot::slot_of;
+use kvorum_base::limits::SLOTS;
+use kvorum_config::tls::connector::TlsConnector;
+use kvorum_resp::value::RespValue;
+use kvorum_ring::slot::slot_of;
 
 use super::about;
 use super::connection::{
-    Credentials, Requester, SILENCE_MAX, ServerAddress, TLS_REQUIRED, tls_required,
+    Credentials, Requester, SILENCE_MAX, ServerAddress, TLS_REQUIRED, open_connection, tls_required,
 };
 use super::source_info::SourceInfo;
-use crate::net::resp_connection::RespConnection;
+use kvorum_net::resp_connection::RespConnection;
 
 /// Sorted ranges of hash slots, with both ends included.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -159,7 +159,7 @@ impl LiveSource {
     /// Connects to one of its servers, and authenticates.
     pub(super) fn connect(&self, address: &ServerAddress) -> io::Result<RespConnection> {
         let connect = || {
-            let mut connection = RespConnection::open(address, &self.credentials, SILENCE_MAX)?;
+            let mut connection = open_connection(address, &self.credentials, SILENCE_MAX)?;
             match connection.ask(&[b"PING"])? {
                 RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
                 RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(

@@ -14,7 +14,7 @@ use super::report::TransferReport;
 use super::source::{ClusterNode, LiveSource, Shard, cluster_nodes};
 use super::source_info::{SourceInfo, StreamEnd};
 use super::target::{OUTAGE_MAX, RetryTimer};
-use crate::net::resp_connection::RespConnection;
+use kvorum_net::resp_connection::RespConnection;
 
 /// The longest chain of replicas that is followed to its primary.
 const CHAIN_LENGTH_MAX: usize = 16;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::resp::value::RespValue;
+use kvorum_resp::value::RespValue;
 
 use super::connection::{Requester, ServerAddress, info_value, map_field};
 use super::printable;

@@ -2,16 +2,16 @@
 //!
 //! All parts are read before the first is written, so a damaged or truncated source changes nothing.
 //! No part is sent twice. After a doubt the key starts over, and its first part
-//! [removes all earlier ones](crate::command::kv::restore).
+//! [removes all earlier ones](kvorum_command::kv::restore).
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-use crate::command::key::dump::native_payload_as_rdb;
-use crate::rdb::file::KeyHeader;
-use crate::rdb::payload;
-use crate::rdb::value::{HashField, RdbValue, ValuePart};
+use kvorum_command::key::dump::native_payload_as_rdb;
+use kvorum_rdb::file::KeyHeader;
+use kvorum_rdb::payload;
+use kvorum_rdb::value::{HashField, RdbValue, ValuePart};
 
 use super::key_write::{KeyWrite, STRING, SerialWriter, WriteMode, WriteOutcome, payload_of};
 use super::report::TransferReport;
@@ -148,7 +148,7 @@ impl SplitValue {
 
     /// Whether an existing key looks like this one: it has the visible string, or the length.
     pub(super) fn resembles(&self, target: &TargetCluster, key: &KeyHeader) -> io::Result<bool> {
-        use crate::resp::value::RespValue::{Bulk, Integer};
+        use kvorum_resp::value::RespValue::{Bulk, Integer};
         let Some(last) = self.parts.last() else { return Ok(false) };
         let command: &[u8] = match last.type_name {
             STRING => b"GET",

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 
-use crate::base::limits::SLOTS;
+use kvorum_base::limits::SLOTS;
 
 use super::about;
 use super::deadline::HeldDeadlines;

@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 
-use crate::command::spec::parse::is_keyword;
+use kvorum_command::spec::parse::is_keyword;
 
 /// Removes those options from an XADD or XTRIM. Returns `false` if the command has changed nothing
 /// at the primary. A malformed command is left for the cluster to reject.

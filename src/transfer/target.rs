@@ -6,23 +6,23 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::base::limits::{KEY_SIZE_MAX, VALUE_SIZE_MAX};
-use crate::resp::value::RespValue;
-use crate::ring::database::HEADER_SIZE;
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
+use kvorum_base::limits::{KEY_SIZE_MAX, VALUE_SIZE_MAX};
+use kvorum_resp::value::RespValue;
+use kvorum_ring::database::HEADER_SIZE;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
 
 use super::backup::marker::incomplete_imports;
 use super::connection::{
     Credentials, HANDSHAKE_TIMEOUT, Requester, ServerAddress, TLS_REQUIRED, is_temporary,
-    is_uncertain, successful, tls_required,
+    is_uncertain, open_connection, set_write_deadline, successful, tls_required,
 };
 use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
 use super::source::cluster_nodes;
 use super::write_deadline::{DeadlineClock, WriteDeadline};
 use super::{about, describe_key, now_ms, parse_number};
-use crate::net::resp_connection::{LIBRARY_NAME, RespConnection};
+use kvorum_net::resp_connection::{LIBRARY_NAME, RespConnection};
 
 /// How long a transfer waits for an unavailable cluster, unless it is told otherwise.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -83,12 +83,12 @@ pub struct TargetCluster {
     /// Whether a node has turned down [KV.RESTORE](super::key_write).
     pub(super) needs_plain_writes: Cell<bool>,
     /// A larger collection is written in parts.
-    pub(crate) whole_size_max: usize,
+    pub whole_size_max: usize,
     /// The same for one that replaces a key, which is worth more of the nodes' memory.
-    pub(crate) replacement_size_max: usize,
+    pub replacement_size_max: usize,
     /// Held while a key is written in parts, so that a signal can wait for its last one. It
     /// describes that key until it is complete.
-    pub(crate) parts_lock: Arc<Mutex<Option<String>>>,
+    pub parts_lock: Arc<Mutex<Option<String>>>,
     /// The keys that earlier imports had left incomplete when this one began.
     pub(super) incomplete_before: Vec<(u64, Vec<u8>)>,
 }
@@ -181,7 +181,7 @@ impl TargetCluster {
     }
 
     fn open(&self, address: &ServerAddress) -> io::Result<RespConnection> {
-        let mut connection = RespConnection::open(address, &self.credentials, HANDSHAKE_TIMEOUT)?;
+        let mut connection = open_connection(address, &self.credentials, HANDSHAKE_TIMEOUT)?;
         match connection.ask(&[b"CLIENT", b"SETNAME", self.client_name.as_bytes()])? {
             RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
             RespValue::Error(text) if text.starts_with(b"NOAUTH") => Err(io::Error::new(
@@ -192,7 +192,7 @@ impl TargetCluster {
                 successful(reply)?;
                 // Only a node with `cluster-enabled no` needs it, so a denial is no reason to stop.
                 connection.ask(&[b"CLIENT", b"SETINFO", b"LIB-NAME", LIBRARY_NAME.as_bytes()])?;
-                connection.set_write_deadline(None);
+                set_write_deadline(&mut connection, None);
                 Ok(connection)
             }
         }
@@ -359,7 +359,7 @@ impl TargetCluster {
     }
 
     /// Whether the node that answers misses another member.
-    pub(crate) fn has_failed_member(&self) -> io::Result<bool> {
+    pub fn has_failed_member(&self) -> io::Result<bool> {
         let nodes = cluster_nodes(&mut self.connect()?, &self.address)?;
         Ok(nodes.iter().any(|node| node.is_failed))
     }

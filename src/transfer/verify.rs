@@ -11,11 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::command::string::hyperloglog_sketch::{HllRegisters, HllSketch, SketchEncoding};
-use crate::rdb::encode::clamp_field_deadlines;
-use crate::rdb::value::{RdbConsumer, RdbGroup, RdbValue};
-use crate::rdb::{Dialect, payload};
-use crate::resp::value::RespValue;
+use kvorum_command::string::hyperloglog_sketch::{HllRegisters, HllSketch, SketchEncoding};
+use kvorum_rdb::encode::clamp_field_deadlines;
+use kvorum_rdb::value::{RdbConsumer, RdbGroup, RdbValue};
+use kvorum_rdb::{Dialect, payload};
+use kvorum_resp::value::RespValue;
 
 use super::connection::{Requester, successful};
 use super::deadline::release;
@@ -28,7 +28,7 @@ use super::source::{LiveSource, Shard};
 use super::source_check::read_completely;
 use super::target::{TargetCluster, key_misfit};
 use super::{about, describe_key, now_ms};
-use crate::net::resp_connection::RespConnection;
+use kvorum_net::resp_connection::RespConnection;
 
 /// A key that differs is compared this often again, in case a command was on its way.
 const RECHECKS: usize = 10;

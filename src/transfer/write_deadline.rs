@@ -6,8 +6,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::runtime::thread::sleep;
-use crate::runtime::time::Instant;
+use kvorum_runtime::thread::sleep;
+use kvorum_runtime::time::Instant;
 
 /// How long a request is valid at first. A failover stalls the transfer for about as long.
 const LIFETIME_MIN: Duration = Duration::from_secs(4);

@@ -19,11 +19,11 @@
 
 use std::borrow::Cow;
 
-use crate::base::limits::{
+use kvorum_base::limits::{
     COLLECTION_SIZE_MAX, SIBLINGS_MAX, VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX,
 };
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::context::CausalContext;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::context::CausalContext;
 
 use super::collection::cell::register_of;
 use super::collection::leaf::CellUpdate;
@@ -96,7 +96,7 @@ impl std::fmt::Display for ApplyError {
             ApplyError::CollectionTooLarge => write!(
                 f,
                 "ERR the collection would be larger than {} MB, nothing was done",
-                COLLECTION_SIZE_MAX >> 20
+                COLLECTION_SIZE_MAX.get() >> 20
             ),
             ApplyError::RecordTooLarge => write!(
                 f,

@@ -17,8 +17,9 @@ use std::cell::OnceCell;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::time::UnixMs;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
 
 use super::collection::cell::is_cell_visible;
 use super::collection::score_index::compare_members;

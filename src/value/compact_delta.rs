@@ -27,11 +27,12 @@ use std::ops::Deref;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
-use crate::causality::context::{CountedDot, decode_n};
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
+use kvorum_causality::context::{CountedDot, decode_n};
 
 use super::collection::cell::for_each_cell_dot;
 use super::collection::leaf::{CellUpdate, unzigzag, zigzag};
@@ -243,7 +244,7 @@ impl<'a> CompactDelta<'a> {
 
     /// The equivalent fragment.
     #[inline(never)]
-    pub fn to_fragment(&self) -> Fragment {
+    pub(crate) fn to_fragment(&self) -> Fragment {
         let mut part = Entry::new();
         for mark in &self.replaced {
             part.context.insert(mark.dot, mark.n);
@@ -267,7 +268,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::hash::HashSeed;
+    use kvorum_base::hash::HashSeed;
 
     type Parts = (u64, Vec<(u64, u32)>, u8, Vec<u8>, Option<u64>, Option<(Vec<u8>, Option<u64>)>);
 

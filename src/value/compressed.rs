@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 /// Shorter values are never compressed: the block overhead would cancel the gain.
-pub const PACK_SIZE_MIN: usize = 256;
+pub(crate) const PACK_SIZE_MIN: usize = 256;
 
 /// For a longer value, the unused part of the scratch buffer is freed before the value is copied.
 const SCRATCH_SIZE_MAX: usize = 1 << 20;
@@ -29,6 +29,7 @@ impl<'a> PackedBytes<'a> {
     }
 
     /// The string's length in bytes, without unpacking.
+    #[allow(clippy::len_without_is_empty, reason = "no caller needs it")]
     pub const fn len(&self) -> usize {
         self.raw_len as usize
     }

@@ -16,10 +16,10 @@
 //! Invariants: a context has one token, and a token one text form. Nothing in a token is parsed
 //! before its MAC is verified. A token is valid only for its own key.
 
-use crate::base::hash::HashSeed;
-use crate::base::limits::TOKEN_SIZE_MAX;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::context::{CausalContext, CausalRelation};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::limits::TOKEN_SIZE_MAX;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::context::{CausalContext, CausalRelation};
 
 const FORMAT: u8 = 1;
 
@@ -221,8 +221,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::Actor;
-    use crate::base::time::{Dot, Hlc};
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::{Dot, Hlc};
 
     const SIGNER: fn() -> TokenSigner = || TokenSigner::new(HashSeed(7));
 

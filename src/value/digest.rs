@@ -14,11 +14,11 @@
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::Dot;
-use crate::base::wire::WireWrite;
-use crate::causality::context::CountedDot;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::Dot;
+use kvorum_base::wire::WireWrite;
+use kvorum_causality::context::CountedDot;
 
 use super::element::tag;
 use super::view::ValueKind;
@@ -178,8 +178,8 @@ fn digest_of_words(HashSeed(seed): HashSeed, len: u64, first: [u64; 2], last: [u
 mod tests {
     use proptest::prelude::*;
 
-    use crate::base::id::Actor;
-    use crate::base::time::Hlc;
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::Hlc;
 
     use super::*;
 

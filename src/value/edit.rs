@@ -12,8 +12,8 @@
 //!
 //! Removing the last visible element deletes the key, including any invisible leftovers.
 
-use crate::base::limits::{COLLECTION_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX};
-use crate::base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::limits::{COLLECTION_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
 use super::apply::{ApplyError, AuthorRole, Delta};
 use super::collection::Collection;
@@ -82,7 +82,7 @@ impl Entry {
     pub(super) fn has_room_for(&self, edits: &EditBatch<'_>) -> bool {
         let held = if self.is_large() { self.size() } else { 0 };
         let added = edits.size();
-        added == 0 || held + added <= COLLECTION_SIZE_MAX
+        added == 0 || held + added <= COLLECTION_SIZE_MAX.get()
     }
 
     /// Applies `edits`; `dot` is the first of the new writes.
@@ -382,10 +382,10 @@ mod tests {
     use std::borrow::Cow;
 
     use super::*;
-    use crate::base::id::Actor;
-    use crate::value::mutation::Mutation;
-    use crate::value::record::{Record, decode, encode_delta};
-    use crate::value::view::KeyView;
+    use crate::mutation::Mutation;
+    use crate::record::{Record, decode, encode_delta};
+    use crate::view::KeyView;
+    use kvorum_base::id::Actor;
 
     const NOW: UnixMs = UnixMs(1_000);
 
@@ -411,7 +411,7 @@ mod tests {
         apply(&mut entry, &Mutation::edit(ValueKind::Set, members(0)), dot(1, 1));
         assert!(entry.is_large());
         let before = entry.clone();
-        let zeros = vec![0; COLLECTION_SIZE_MAX - entry.size()];
+        let zeros = vec![0; COLLECTION_SIZE_MAX.get() - entry.size()];
         let long = Mutation::edit_one(ValueKind::Set, Edit::member(&zeros[..]));
         let refused = entry.apply(&long, dot(1_000, 1), NOW);
         assert_eq!(refused, Err(ApplyError::CollectionTooLarge));
@@ -430,14 +430,14 @@ mod tests {
 
     fn visible_elements(entry: &Entry) -> Vec<(String, String, f64)> {
         let Some(KeyView { kind, value, .. }) = entry.view(NOW) else { return Vec::new() };
-        let crate::value::view::ViewValue::Collection(fields) = value else { panic!("{kind:?}") };
+        let crate::view::ViewValue::Collection(fields) = value else { panic!("{kind:?}") };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let name =
             |e: &Element<'_>| if kind == ValueKind::List { String::new() } else { text(&e.name) };
         fields.iter().map(|e| (name(&e), text(&e.value), e.score)).collect()
     }
 
-    use crate::value::element::Element;
+    use crate::element::Element;
 
     fn field(name: &'static str, value: &'static str) -> Edit<'static> {
         Edit::field(name.as_bytes(), value.as_bytes())

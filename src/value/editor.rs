@@ -12,10 +12,12 @@ pub(crate) mod tests;
 
 use bytes::BytesMut;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::limits::COLLECTION_SIZE_MAX;
-use crate::base::time::{Dot, UnixMs};
-use crate::causality::context::CausalContext;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::limits::COLLECTION_SIZE_MAX;
+use kvorum_base::threshold::Threshold;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_causality::context::CausalContext;
 
 use super::apply::ApplyError;
 use super::collection::Collection;
@@ -42,10 +44,13 @@ pub struct Editor {
 const RETAINED_SIZE_MAX: usize = 64 << 10;
 
 /// Bounds the buffer of a long push.
-const PUSHED_TOGETHER_MAX: usize = if cfg!(test) { 3 } else { 255 };
+const PUSHED_TOGETHER_MAX: Threshold = Threshold { product: 255, tests: 3 };
 
 /// Up to this size, a collection is far from its limit.
-const SIMPLE_SIZE_MAX: usize = COLLECTION_SIZE_MAX / 16 * 15;
+const SIMPLE_SIZE_MAX: Threshold = Threshold {
+    product: COLLECTION_SIZE_MAX.product / 16 * 15,
+    tests: COLLECTION_SIZE_MAX.tests / 16 * 15,
+};
 
 impl Editor {
     /// Whether the editor can apply `mutation` to `entry` at `now`.
@@ -85,7 +90,7 @@ impl Editor {
                     && meta.expire_at.is_none_or(|at| at > now)
                     && all.first_expiry().is_none()
                     && all.len() > SMALL_LEN_MAX + 1
-                    && all.size() + edits.size() <= SIMPLE_SIZE_MAX
+                    && all.size() + edits.size() <= SIMPLE_SIZE_MAX.get()
                     && all.has_cached_digest()
             })
     }
@@ -151,7 +156,7 @@ fn are_simple(edits: &EditBatch<'_>, size: usize, has_expired: bool, now: UnixMs
         }
         Edit::Insert { .. } => false,
     };
-    size + edits.size() <= SIMPLE_SIZE_MAX && edits.iter().all(is_simple)
+    size + edits.size() <= SIMPLE_SIZE_MAX.get() && edits.iter().all(is_simple)
 }
 
 #[inline(never)]
@@ -296,9 +301,9 @@ impl ElementEditor<'_, '_> {
 
     #[inline(never)]
     fn push_many(&mut self, is_first: bool, first: PlainItem<'_>, following: &mut &[Edit<'_>]) {
-        let mut items = Vec::with_capacity(1 + following.len().min(PUSHED_TOGETHER_MAX));
+        let mut items = Vec::with_capacity(1 + following.len().min(PUSHED_TOGETHER_MAX.get()));
         items.push(first);
-        for (edit, nth) in following.iter().take(PUSHED_TOGETHER_MAX).zip(1..) {
+        for (edit, nth) in following.iter().take(PUSHED_TOGETHER_MAX.get()).zip(1..) {
             let (step, value) = match edit {
                 Edit::PushLeft(value) if is_first => (first.step.checked_sub(nth), value),
                 Edit::PushRight(value) if !is_first => (first.step.checked_add(nth), value),

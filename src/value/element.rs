@@ -14,9 +14,9 @@ use std::borrow::Cow;
 
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::id::Actor;
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
 use super::view::ValueKind;
 

@@ -1,10 +1,10 @@
 //! Reads an encoded entry without building an [`Entry`]. Commands need no causal context, and a
 //! string is borrowed instead of copied.
 
-use crate::base::hash::HashSeed;
-use crate::base::time::UnixMs;
-use crate::base::wire::Cursor;
-use crate::causality::context::CausalContext;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::Cursor;
+use kvorum_causality::context::CausalContext;
 
 use super::collection::{Collection, Trust};
 use super::collection_view::CollectionView;
@@ -59,9 +59,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::Actor;
-    use crate::base::time::{Dot, Hlc};
-    use crate::value::mutation::{Amount, Edit, Expire, Mutation};
+    use crate::mutation::{Amount, Edit, Expire, Mutation};
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::{Dot, Hlc};
 
     fn mutation() -> impl Strategy<Value = Mutation<'static>> {
         let expiry = || prop::option::of((1..40u64).prop_map(UnixMs));

@@ -29,10 +29,10 @@
 
 use smallvec::SmallVec;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::context::CausalContext;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::context::CausalContext;
 
 use super::collection::cell::{for_each_cell_dot, register_of};
 use super::collection::leaf::{Cell, CellUpdate};
@@ -91,7 +91,7 @@ impl HasDot for KeyMeta {
 
 /// A register with its type and element name.
 #[derive(Clone, PartialEq, Debug)]
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 pub struct NamedRegister {
     /// The type of the value it belongs to.
     pub kind: ValueKind,
@@ -196,7 +196,7 @@ impl Entry {
     }
 
     /// All registers, the string's first. Copies everything: for tests and tools only.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub fn named_registers(&self) -> Vec<NamedRegister> {
         let mut all = Vec::new();
         if !self.string.is_empty() {
@@ -275,7 +275,7 @@ impl Entry {
     }
 
     /// Like `Entry::view`, but consumes the entry.
-    pub fn into_view(mut self, now: UnixMs) -> Option<KeyView<'static>> {
+    pub(crate) fn into_view(mut self, now: UnixMs) -> Option<KeyView<'static>> {
         self.take_expired(now);
         let (kind, expire_at) = self.visible(now)?;
         let collection = match kind {
@@ -362,7 +362,7 @@ impl Entry {
     pub fn is_large(&self) -> bool {
         self.has_large_collection()
             || self.context.has_out_of_order_writes()
-            || self.string.size() > PATCHED_SIZE_MIN
+            || self.string.size() > PATCHED_SIZE_MIN.get()
     }
 
     /// Whether a collection exceeds the limits of a small one.
@@ -442,7 +442,7 @@ impl Entry {
     }
 
     /// Makes [`Entry::digest`] cover all elements again.
-    pub fn end_relative_digest(&mut self) {
+    pub(crate) fn end_relative_digest(&mut self) {
         self.collections.iter_mut().for_each(Collection::end_relative_digest);
     }
 
@@ -665,7 +665,7 @@ impl Entry {
 
     /// Merges a fragment. Fragments may arrive in any order and more than once. Returns whether
     /// one of its elements may now have concurrent values.
-    pub fn merge_delta(&mut self, fragment: &Fragment) -> bool {
+    pub(crate) fn merge_delta(&mut self, fragment: &Fragment) -> bool {
         let mut has_registers = false;
         let (our, part) = (std::mem::take(&mut self.context), fragment.entry());
         let their = &part.context;
@@ -785,7 +785,8 @@ impl Entry {
         self.collections.iter().for_each(|collection| collection.encode(out));
     }
 
-    #[cfg(test)]
+    /// Decodes an entry.
+    #[cfg(any(test, feature = "simulation"))]
     pub fn decode(bytes: &[u8]) -> Result<Entry, WireError> {
         Entry::decode_with_seed(bytes, HashSeed(0))
     }

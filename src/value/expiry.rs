@@ -13,9 +13,9 @@
 
 use smallvec::SmallVec;
 
-use crate::base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
-use crate::causality::context::CausalContext;
+use kvorum_causality::context::CausalContext;
 
 use super::collection::cell::{for_each_cell_dot, register_of};
 use super::collection::leaf::CellUpdate;

@@ -29,10 +29,10 @@
 //!     │ live data │ removed count varint │ { type u8 │ name, varint-prefixed } …
 //! ```
 
-use crate::base::hash::HashSeed;
-use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
 
 use super::element::{OwnedName, kind_of, tag};
 use super::entry::Entry;
@@ -77,7 +77,7 @@ impl Fragment {
     }
 
     /// The author's previous write on the key: zero if there was none, `None` if unknown.
-    pub const fn prev(&self) -> Option<Hlc> {
+    pub(crate) const fn prev(&self) -> Option<Hlc> {
         self.prev
     }
 

@@ -1,7 +1,7 @@
 //! Builds the [fragment](Fragment) of a command's collection edits from the changed entry.
 
-use crate::base::time::{Dot, Hlc};
-use crate::causality::context::{CausalContext, CountedDot};
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_causality::context::{CausalContext, CountedDot};
 
 use super::collection::cell::register_of;
 use super::collection::leaf::{Cell, CellUpdate};

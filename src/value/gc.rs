@@ -10,11 +10,11 @@
 //! A node that sends a state also sends its watermark, so that the receiver knows what is dead on
 //! the sender.
 
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc};
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc};
 
-use crate::causality::context::CausalContext;
-use crate::causality::watermark::Watermark;
+use kvorum_causality::context::CausalContext;
+use kvorum_causality::watermark::Watermark;
 
 use super::collection::cell::for_each_cell_dot;
 use super::collection::leaf::Cell;

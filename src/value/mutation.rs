@@ -3,9 +3,9 @@
 
 use std::borrow::Cow;
 
-use crate::base::hash::HashSeed;
-use crate::base::time::{Dot, UnixMs};
-use crate::causality::context::CausalContext;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_causality::context::CausalContext;
 
 use super::collection::Collection;
 use super::collection_view::CollectionView;
@@ -240,7 +240,7 @@ impl PrebuiltCollection {
     }
 
     /// The elements visible at `now`.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub fn view(&self, now: UnixMs) -> CollectionView<'_> {
         CollectionView::borrowed(&self.collection, now)
     }
@@ -254,7 +254,7 @@ impl<'a> Mutation<'a> {
     ) -> Result<Mutation<'a>, WrongType> {
         let (value, expire) = match view {
             Some(KeyView { value: ViewValue::Stored(old), .. })
-                if old.len() >= PATCHED_SIZE_MIN =>
+                if old.len() >= PATCHED_SIZE_MIN.get() =>
             {
                 return Ok(Mutation::Patch(Box::new(edit)));
             }

@@ -11,10 +11,11 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::context::CountedDot;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_causality::context::CountedDot;
 
 use super::collection::leaf::{Cell, CellUpdate, ElementName, Leaf, LeafContext};
 use super::compact_delta::CompactDeltaRef;

@@ -8,11 +8,12 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{StackBuffer, WireWrite, append_pieces};
-use crate::causality::context::CountedDot;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_base::wire::{StackBuffer, WireWrite, append_pieces};
+use kvorum_causality::context::CountedDot;
 
 use super::collection::Collection;
 use super::collection::cell::{score_of, to_element};
@@ -79,7 +80,7 @@ impl<'a> PackedEntry<'a> {
 
     /// The encoding of a collection that `dot` creates, before it has an element.
     #[inline(never)]
-    pub(crate) fn encode_empty(kind: ValueKind, dot: Dot) -> StackBuffer {
+    pub fn encode_empty(kind: ValueKind, dot: Dot) -> StackBuffer {
         let mut out = StackBuffer::new();
         out.put_u8(1);
         out.put_u32(dot.actor.0);

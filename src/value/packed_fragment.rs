@@ -6,8 +6,8 @@
 
 use bytes::BytesMut;
 
-use crate::base::time::Dot;
-use crate::base::wire::WireWrite;
+use kvorum_base::time::Dot;
+use kvorum_base::wire::WireWrite;
 
 use super::element::tag;
 use super::entry::KeyMeta;

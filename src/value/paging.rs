@@ -16,11 +16,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use kvorum_base::threshold::Threshold;
+
 use super::collection::Collection;
 use super::entry::Entry;
 
 /// A collection of this many bytes is paged by chunks; a smaller one goes to disk whole.
-pub const PAGED_SIZE_MIN: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+pub const PAGED_SIZE_MIN: Threshold = Threshold { product: 1 << 20, tests: 64 << 10 };
 
 /// The location of a page in its store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -156,7 +158,7 @@ impl Entry {
     }
 
     /// Pages out all chunks. Afterwards, using a copy of the entry no longer loads this one.
-    pub fn page_out_all(&mut self, store: &Arc<dyn PageStore>) {
+    pub(crate) fn page_out_all(&mut self, store: &Arc<dyn PageStore>) {
         if self.is_paged_by_chunks() {
             self.collections.iter_mut().for_each(Collection::rewind_hand);
             self.page_out(&mut PageSweep::of_all(store));

@@ -11,9 +11,9 @@
 //! Invariant: every result computed here without building an entry equals the full entry's result.
 //! Property tests check this.
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::context::CountedDot;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::context::CountedDot;
 
 use super::compressed::PackedBytes;
 use super::digest::TermHasher;
@@ -21,7 +21,7 @@ use super::mutation::Expire;
 use super::view::{KeyView, ValueKind, ViewValue};
 
 /// Bytes that a plain string takes in memory in addition to key and value.
-pub const PLAIN_OVERHEAD: usize = 32;
+pub(crate) const PLAIN_OVERHEAD: usize = 32;
 
 /// The compact form of an entry that is one string, without siblings, increments or other history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -39,12 +39,12 @@ use std::ops::RangeInclusive;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::base::limits::DELTA_RANGES_MAX;
-use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::context::CausalContext;
-use crate::causality::watermark::Watermark;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::limits::DELTA_RANGES_MAX;
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::context::CausalContext;
+use kvorum_causality::watermark::Watermark;
 
 use super::collection::Collection;
 use super::collection::cell::register_of;
@@ -207,7 +207,7 @@ impl Entry {
         range: &RangeInclusive<u64>,
         limit: usize,
     ) -> RangeSummary {
-        let none = RangeSummary { sum: crate::base::hash::Digest::NONE, count: 0, next: None };
+        let none = RangeSummary { sum: kvorum_base::hash::Digest::NONE, count: 0, next: None };
         self.collection(kind).map_or(none, |collection| {
             collection.summarize_range(TermHasher { seed, key_hash }, range, limit)
         })
@@ -248,7 +248,7 @@ impl Entry {
 
     /// Merges a range delta. Returns false if this entry's context does not include the delta's
     /// base. If the delta has ranges, the entry must be ordered by the cluster's seed.
-    pub fn merge_range_delta(&mut self, delta: &RangeDelta) -> bool {
+    pub(crate) fn merge_range_delta(&mut self, delta: &RangeDelta) -> bool {
         if !delta.is_resolved() {
             return self.merge_range_delta(&delta.resolve_ranges(self));
         }

@@ -15,10 +15,11 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::{Dot, UnixMs};
-use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
-use crate::causality::context::{CausalContext, decode_n};
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::threshold::Threshold;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
+use kvorum_causality::context::{CausalContext, decode_n};
 
 use super::collection::Collection;
 use super::collection::cell::for_each_cell_dot;
@@ -32,7 +33,7 @@ use super::register::{decode_dot, encode_dot};
 use super::view::ValueKind;
 
 /// Fewer elements are removed by name.
-pub const REMOVED_MIN: usize = if cfg!(test) { 4 } else { 32 };
+pub const REMOVED_MIN: Threshold = Threshold { product: 32, tests: 4 };
 
 /// So many elements are never removed by name if that can be avoided: the fragment would be huge.
 pub const REMOVED_BY_NAME_MAX: usize = 1 << 20;

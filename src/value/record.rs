@@ -27,14 +27,14 @@
 //! provides length and checksum. Transaction records appear only on the wire; in the WAL a
 //! transaction is several frames. An entry that has a plain form may still arrive as a full state.
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::context::decode_n;
-use crate::causality::summary::EntrySummary;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::context::decode_n;
+use kvorum_causality::summary::EntrySummary;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 use super::apply::Delta;
 use super::compact_delta::CompactDelta;
 use super::entry::Entry;
@@ -115,7 +115,7 @@ impl Record<'_> {
     }
 
     /// The same record, with a compact delta as a fragment.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn expanded(self) -> Self {
         if let Record::Compact(delta) = &self { Record::Delta(delta.to_fragment()) } else { self }
     }
@@ -298,7 +298,7 @@ pub fn encode_range_delta(out: &mut impl WireWrite, key: &[u8], part: &RangeDelt
 }
 
 /// Appends the record that replicates a write to `entry`.
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 pub fn encode_write(out: &mut impl WireWrite, key: &[u8], delta: &Delta, entry: &Entry) {
     match delta {
         Delta::FullState => encode_full_state(out, key, entry),
@@ -425,8 +425,8 @@ fn read_plain(mut cursor: Cursor<'_>, tag: u8) -> Result<PlainString<'_>, WireEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Actor;
-    use crate::value::compressed::PackedBytes;
+    use crate::compressed::PackedBytes;
+    use kvorum_base::id::Actor;
     use proptest::prelude::*;
 
     proptest! {

@@ -7,10 +7,10 @@
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, WireWrite};
-use crate::causality::context::{CausalContext, CountedDot};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::wire::{Cursor, WireWrite};
+use kvorum_causality::context::{CausalContext, CountedDot};
 
 use super::collection::Collection;
 use super::collection::leaf::{CellUpdate, LeafView, PlainItem};

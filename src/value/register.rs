@@ -34,11 +34,11 @@
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
-use crate::base::limits::VALUE_SIZE_MAX;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::context::CausalContext;
+use kvorum_base::id::Actor;
+use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::context::CausalContext;
 
 use super::compressed::{PackedBytes, pack};
 use super::mutation::Amount;
@@ -140,7 +140,7 @@ impl Sibling {
     }
 
     /// A zero base with the increment of the write that created it.
-    pub fn zero_base(dot: Dot, amount: Amount) -> Sibling {
+    pub(crate) fn zero_base(dot: Dot, amount: Amount) -> Sibling {
         let mut zero = Sibling::new(dot, CounterBase::Zero);
         zero.add(dot, amount);
         zero
@@ -257,7 +257,7 @@ pub struct Register {
 
 impl Register {
     /// A register that holds one value.
-    pub fn from_sibling(sibling: Sibling) -> Register {
+    pub(crate) fn from_sibling(sibling: Sibling) -> Register {
         Register { siblings: SmallVec::from_buf([sibling]) }
     }
 

@@ -10,8 +10,9 @@
 //!        2 End        nothing
 //! ```
 
-use crate::base::hash::HashSeed;
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::threshold::Threshold;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::collection::cell::cell_to_update;
 use super::entry::Entry;
@@ -19,10 +20,10 @@ use super::paging::MemoryCap;
 use super::record::{self, STATE_PART, decode_key};
 
 /// An entry whose collections have this many bytes is logged and repaired in parts.
-const IN_PARTS_SIZE_MIN: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
+const IN_PARTS_SIZE_MIN: Threshold = Threshold { product: 8 << 20, tests: 64 << 10 };
 
 /// Approximate bytes of elements per part.
-pub(super) const PART_SIZE: usize = if cfg!(test) { 2 << 10 } else { 256 << 10 };
+pub(super) const PART_SIZE: Threshold = Threshold { product: 256 << 10, tests: 2 << 10 };
 
 /// Elements that are added between two checks of the memory cap.
 const ELEMENTS_PER_CHECK: usize = 256;
@@ -84,7 +85,7 @@ impl Entry {
     /// Whether the entry is logged and repaired in parts.
     pub fn needs_parts(&self) -> bool {
         self.collections.iter().map(|collection| collection.size()).sum::<usize>()
-            >= IN_PARTS_SIZE_MIN
+            >= IN_PARTS_SIZE_MIN.get()
     }
 
     /// Approximately the size of the largest record that its state is logged in.
@@ -143,7 +144,7 @@ impl<'k> PartEncoder<'k> {
                 ..Entry::new()
             },
             (_, Some(collection)) => {
-                let (elements, next) = collection.copy_part(from, PART_SIZE);
+                let (elements, next) = collection.copy_part(from, PART_SIZE.get());
                 self.next = next.map_or((nth + 1, 0), |next| (nth, next));
                 Entry { collections: [elements].into(), ..Entry::new() }
             }

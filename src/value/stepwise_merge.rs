@@ -1,8 +1,8 @@
 //! Merges two states that may be larger than memory, one range of elements at a time.
 
-use crate::base::time::Hlc;
-use crate::causality::context::CausalContext;
-use crate::causality::watermark::Watermark;
+use kvorum_base::time::Hlc;
+use kvorum_causality::context::CausalContext;
+use kvorum_causality::watermark::Watermark;
 
 use super::collection::Collection;
 use super::collection::leaf::CellUpdate;
@@ -64,7 +64,7 @@ fn merge_range(
 ) -> Option<u64> {
     let (theirs, their) = (source.collection(ours.kind()), &source.context);
     let sides = [Some(&*ours), theirs].into_iter().flatten();
-    let next = sides.filter_map(|side| side.next_range_start(from, PART_SIZE)).min();
+    let next = sides.filter_map(|side| side.next_range_start(from, PART_SIZE.get())).min();
     let range = from..=next.map_or(u64::MAX, |next| next - 1);
     let theirs = theirs.map(|all| all.copy_ranges(std::slice::from_ref(&range)));
     let updates = ours.collect_updates(&range, |name, cell| {

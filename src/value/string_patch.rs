@@ -11,10 +11,12 @@
 
 use std::borrow::Cow;
 
-use crate::base::limits::VALUE_SIZE_MAX;
-use crate::base::time::{Dot, UnixMs};
-use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
-use crate::causality::context::CausalContext;
+use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_base::threshold::Threshold;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
+use kvorum_causality::context::CausalContext;
 
 use super::entry::{Entry, KeyMeta};
 use super::record::STRING_PATCH;
@@ -22,7 +24,7 @@ use super::register::{CounterBase, PackedBuf, Register, Sibling, decode_dot, enc
 use super::view::ValueKind;
 
 /// A shorter string is written whole.
-pub const PATCHED_SIZE_MIN: usize = if cfg!(test) { 512 } else { 4 << 10 };
+pub const PATCHED_SIZE_MIN: Threshold = Threshold { product: 4 << 10, tests: 512 };
 
 /// Bytes that [`StringEdit::between`] compares at once.
 const COMPARED_SIZE: usize = 64;

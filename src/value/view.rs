@@ -5,10 +5,11 @@ use std::cell::RefCell;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, NodeId};
-use crate::base::time::UnixMs;
-use crate::causality::context::VersionVector;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_causality::context::VersionVector;
 
 use super::collection_view::CollectionView;
 use super::compressed::PackedBytes;

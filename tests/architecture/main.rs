@@ -6,6 +6,7 @@
 
 mod dependencies;
 mod determinism;
+mod exports;
 mod manual;
 mod mutants;
 mod packages;
@@ -55,14 +56,14 @@ fn every_module_has_a_layer_and_is_documented_in_lib_rs() {
     let mut dirs: Vec<String> = fs::read_dir(src())
         .expect("a readable directory")
         .map(|entry| entry.expect("a readable entry").file_name().to_string_lossy().into_owned())
-        .filter(|name| name != "lib.rs" && name != "main.rs")
+        .filter(|name| !["lib.rs", "main.rs", "proptest-regressions"].contains(&name.as_str()))
         .collect();
     dirs.sort();
     let mut modules: Vec<&str> = rules::MODULES.iter().map(|module| module.name).collect();
     modules.sort_unstable();
     assert_eq!(dirs, modules, "src/ must match MODULES in tests/architecture/rules.rs");
     for module in modules {
-        assert!(lib.contains(&format!("mod {module};")), "lib.rs does not declare {module}");
+        assert!(src().join(module).join("Cargo.toml").exists(), "{module} is not a crate");
         assert!(lib.contains(&format!("`{module}`")), "the table in lib.rs lacks {module}");
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::source::{Line, code_of, first_segments, is_test_file, is_word, lines};
 
-/// A top-level module of the crate.
+/// A crate of the workspace.
 pub(crate) struct Module {
     /// It may import only from modules with a lower number.
     layer: u8,
@@ -18,7 +18,7 @@ const fn module(layer: u8, name: &'static str, is_sans_io: bool) -> Module {
 const SANS_IO: bool = true;
 const DOES_IO: bool = false;
 
-/// All top-level modules, lowest layer first. `src/lib.rs` documents the same table.
+/// All crates below the root, lowest layer first. `src/lib.rs` documents the same table.
 pub(crate) const MODULES: &[Module] = &[
     module(1, "base", SANS_IO),
     module(1, "metrics", SANS_IO),
@@ -90,15 +90,14 @@ pub(crate) fn violations(path: &str, text: &str) -> Vec<String> {
     if count > LINES_MAX && !is_test_file(path) {
         found.push(format!("{path}: {count} lines without tests; the limit is {LINES_MAX}"));
     }
-    found.extend(re_exports(path, &lines));
-    // The crate roots belong to no layer.
+    // The root package belongs to no layer, and re-exports the others.
     let Some((name, _)) = path.split_once('/') else { return found };
+    found.extend(re_exports(path, &lines));
     let Some(module) = find_module(name) else {
         found.push(format!("{path}: `{name}` has no layer; add it to {}", file!()));
         return found;
     };
     found.extend(upward_imports(path, module, &code));
-    found.extend(super_escapes(path, &lines));
     if module.is_sans_io && !is_test_file(path) {
         found.extend(io_uses(path, name, &code, &lines));
     }
@@ -117,14 +116,13 @@ fn re_exports(path: &str, lines: &[Line<'_>]) -> Vec<String> {
         .collect()
 }
 
-/// Paths `crate::…` and `kvorum::…` into another module of the same or a higher layer.
+/// Paths into another crate of the same or a higher layer. Cargo rejects only cycles.
 fn upward_imports(path: &str, own: &Module, code: &str) -> Vec<String> {
     let mut found = Vec::new();
-    for (at, root) in code.match_indices("crate::").chain(code.match_indices("kvorum::")) {
-        if code[..at].ends_with(is_word) || code[..at].ends_with("::") {
+    for (at, root) in code.match_indices("kvorum_") {
+        if code[..at].ends_with(is_word) {
             continue;
         }
-        // Other names, such as macros, are left to the compiler.
         let names = first_segments(&code[at + root.len()..]);
         for other in names.iter().filter_map(|name| find_module(name)) {
             if other.name != own.name && other.layer >= own.layer {
@@ -137,16 +135,6 @@ fn upward_imports(path: &str, own: &Module, code: &str) -> Vec<String> {
         }
     }
     found
-}
-
-/// Paths that reach the crate root by `super`, which would hide an import from [`upward_imports`].
-fn super_escapes(path: &str, lines: &[Line<'_>]) -> Vec<String> {
-    let distance = path.matches('/').count() + usize::from(!path.ends_with("/mod.rs"));
-    let escapes = |line: &&Line<'_>| line.code.contains(&"super::".repeat(distance + line.depth));
-    let message = |line: &Line<'_>| {
-        format!("{path}:{}: leaves its top-level module by `super`; use `crate::`", line.number)
-    };
-    lines.iter().filter(escapes).map(message).collect()
 }
 
 /// Uses of [`IO_NAMES`] outside tests.
@@ -195,20 +183,20 @@ mod tests {
     #[test]
     fn conforming_files_pass() {
         for (path, body) in [
-            ("ring/a.rs", "use crate::base::{id::NodeId, wire::{Cursor, Put}};"),
+            ("ring/a.rs", "use kvorum_base::{id::NodeId, wire::{Cursor, Put}};"),
             ("ring/a.rs", "use super::slot::x;\nmod b {\n    use super::super::slot::y;\n}"),
-            ("ring/a.rs", "// use tokio\nconst A: &str = \"crate::node\";"),
+            ("ring/a.rs", "// use tokio\nconst A: &str = \"kvorum_node\";"),
             (
                 "ring/a.rs",
                 "#[cfg(test)]\nmod tests {\n    use std::fs;\n    use super::super::b;\n}",
             ),
             ("ring/a/tests.rs", "use std::fs;\nuse super::super::b;"),
             ("ring/a.rs", "let x = brand::new(rand);"),
-            ("node/a.rs", "use tokio::net;\nuse crate::peer::link;"),
+            ("node/a.rs", "use tokio::net;\nuse kvorum_peer::link;"),
             ("ring/tests/a.rs", "use std::fs;"),
-            ("cli/dev.rs", "use super::serve;\nuse crate::config::descriptor;"),
+            ("cli/dev.rs", "use super::serve;\nuse kvorum_config::descriptor;"),
             ("main.rs", "use kvorum::cli;"),
-            ("lib.rs", "pub mod base;"),
+            ("lib.rs", "pub use kvorum_base as base;"),
         ] {
             assert_eq!(check(path, body), Vec::<String>::new(), "{body}");
         }
@@ -217,31 +205,27 @@ mod tests {
     #[test]
     fn upward_and_same_layer_imports_are_rejected() {
         let same_layer = "`ring` (layer 2) must not import from `raft` (layer 2)";
-        assert_rejected("ring/a.rs", "use crate::raft::log;", same_layer);
-        assert_rejected("ring/a.rs", "fn f() -> crate::raft::log::Entry { x }", same_layer);
-        assert_rejected("ring/a.rs", "use crate::{base::id, raft::{log, vote}};", same_layer);
-        assert_rejected("ring/a.rs", "use crate::{\n    base::id,\n    raft,\n};", same_layer);
+        assert_rejected("ring/a.rs", "use kvorum_raft::log;", same_layer);
+        assert_rejected("ring/a.rs", "fn f() -> kvorum_raft::log::Entry { x }", same_layer);
+        assert_rejected(
+            "ring/a.rs",
+            "use {kvorum_base::id, kvorum_raft::{log, vote}};",
+            same_layer,
+        );
+        assert_rejected(
+            "ring/a.rs",
+            "use {\n    kvorum_base::id,\n    kvorum_raft,\n};",
+            same_layer,
+        );
         let upward = "`base` (layer 1) must not import from `node` (layer 7)";
-        assert_rejected("base/a.rs", "use crate::node::x;", upward);
+        assert_rejected("base/a.rs", "use kvorum_node::x;", upward);
         assert_rejected(
             "base/a.rs",
-            "#[cfg(test)]\nmod tests {\n    use crate::node::x;\n}",
+            "#[cfg(test)]\nmod tests {\n    use kvorum_node::x;\n}",
             upward,
         );
-        assert_rejected("config/a.rs", "use kvorum::server::x;", "(layer 8)");
+        assert_rejected("config/a.rs", "use kvorum_server::x;", "(layer 8)");
         assert_rejected("new/a.rs", "", "has no layer");
-    }
-
-    #[test]
-    fn leaving_a_module_by_super_is_rejected() {
-        for (path, body) in [
-            ("ring/a.rs", "use super::super::raft::x;"),
-            ("ring/mod.rs", "use super::raft::x;"),
-            ("ring/a/tests.rs", "use super::super::super::raft::x;"),
-            ("ring/a.rs", "mod b {\n    use super::super::super::raft::x;\n}"),
-        ] {
-            assert_rejected(path, body, "leaves its top-level module");
-        }
     }
 
     #[test]
@@ -277,10 +261,10 @@ mod tests {
             "#[deprecated(\n    note = \"moved\"\n)]\npub use slot::Slot;",
             "#[deprecated]\npub mod old {\n    pub use super::slot::Slot;\n}",
         ] {
-            assert_eq!(check("ring/mod.rs", body), Vec::<String>::new(), "{body}");
+            assert_eq!(check("ring/lib.rs", body), Vec::<String>::new(), "{body}");
         }
         assert_rejected("ring/a.rs", "#[deprecated]\npub use a::A;\npub use b::B;", "re-export");
-        assert_rejected("ring/mod.rs", "pub use slot::Slot;", "re-export");
-        assert_rejected("lib.rs", "pub(crate) use base::id;", "re-export");
+        assert_rejected("ring/lib.rs", "pub use slot::Slot;", "re-export");
+        assert_rejected("ring/lib.rs", "pub(crate) use base::id;", "re-export");
     }
 }

@@ -119,7 +119,7 @@ pub(crate) fn first_segments(rest: &str) -> Vec<String> {
 
 /// Whether the file at `path` below `src` is compiled only for tests.
 pub(crate) fn is_test_file(path: &str) -> bool {
-    path.split('/').any(|name| name == "tests" || name == "tests.rs")
+    path.split('/').any(|name| ["tests", "tests.rs", "fixtures.rs"].contains(&name))
 }
 
 /// A line of code and its context.
@@ -131,7 +131,7 @@ pub(crate) struct Line<'a> {
     pub(crate) code: &'a str,
     /// The number of enclosing inline modules.
     pub(crate) depth: usize,
-    /// Whether it is under `#[cfg(test)]`.
+    /// Whether it is compiled only for tests or simulations.
     pub(crate) is_test: bool,
     /// Whether it is under `#[deprecated]`.
     pub(crate) is_deprecated: bool,
@@ -164,7 +164,9 @@ pub(crate) fn lines(code: &str) -> Vec<Line<'_>> {
             modules.pop();
         }
         let attribute = trimmed.starts_with("#[") || trimmed.is_empty();
-        cfg_test = trimmed == "#[cfg(test)]" || cfg_test && attribute;
+        cfg_test = trimmed == "#[cfg(test)]"
+            || trimmed.starts_with("#[cfg(any(test,")
+            || cfg_test && attribute;
         deprecated = trimmed.starts_with("#[deprecated")
             || deprecated && !trimmed.ends_with([';', '{', '}']);
     }

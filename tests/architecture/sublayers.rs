@@ -2,8 +2,8 @@
 
 use crate::source::{code_of, first_segments, is_test_file, is_word, lines};
 
-/// Stands for a module's `mod.rs` and for those of its files that are not listed by name.
-const PARENT: &str = "mod.rs";
+/// Stands for a crate's `lib.rs` and for those of its files that are not listed by name.
+const PARENT: &str = "lib.rs";
 
 /// Each module with sublayers, and those sublayers, lowest first.
 const SUBLAYERS: &[(&str, &[&str])] = &[
@@ -90,15 +90,14 @@ pub(crate) fn violations(path: &str, text: &str) -> Vec<String> {
     let is_exception = |target: &str| {
         EXCEPTIONS.iter().any(|&(prefix, allowed)| path.starts_with(prefix) && allowed == target)
     };
-    // The number of `super`s that lead from the file to its top-level module.
-    let distance = names.len() - if path.ends_with("/mod.rs") { 2 } else { 1 };
+    // The number of `super`s that lead from the file to the root of its crate.
+    let distance = names.len() - if path.ends_with("/mod.rs") || child == PARENT { 2 } else { 1 };
     let code = code_of(text);
     let lines = lines(&code);
     let line_at = |offset: usize| lines[code[..offset].matches('\n').count()];
-    // The offsets at which a path continues inside the top-level module.
+    // The offsets at which a path continues from that root.
     let mut paths = Vec::new();
-    let absolute = format!("crate::{module}::");
-    paths.extend(code.match_indices(&absolute).map(|(at, found)| at + found.len()));
+    paths.extend(code.match_indices("crate::").map(|(at, found)| at + found.len()));
     if distance == 0 {
         paths.extend(code.match_indices("\nuse ").map(|(at, found)| at + found.len()));
     }
@@ -140,20 +139,17 @@ mod tests {
     #[test]
     fn imports_from_lower_sublayers_pass() {
         for (path, code) in [
-            ("storage/store/block.rs", "use crate::storage::log::position::LogPosition;"),
+            ("storage/store/block.rs", "use crate::log::position::LogPosition;"),
             ("storage/store/mod.rs", "use super::log::Log;\nuse block::Block;"),
             ("storage/log/mod.rs", "mod a {\n    use super::store;\n}"),
-            ("storage/mod.rs", "use compaction::Compactor;"),
-            ("storage/log/lane/tests.rs", "use crate::storage::store::Store;"),
-            ("storage/log/tests/lane.rs", "use crate::storage::store::Store;"),
-            (
-                "storage/log/lane.rs",
-                "#[cfg(test)]\nmod tests {\n    use crate::storage::store::Store;\n}",
-            ),
+            ("storage/lib.rs", "use compaction::Compactor;"),
+            ("storage/log/lane/tests.rs", "use crate::store::Store;"),
+            ("storage/log/tests/lane.rs", "use crate::store::Store;"),
+            ("storage/log/lane.rs", "#[cfg(test)]\nmod tests {\n    use crate::store::Store;\n}"),
             ("ring/a/b.rs", "use super::super::c;"),
-            ("node/topology/apply.rs", "use crate::node::Node;"),
+            ("node/topology/apply.rs", "use crate::Node;"),
             ("server/session/mod.rs", "use super::Server;"),
-            ("server/session/dispatch.rs", "use crate::server::handlers::info;"),
+            ("server/session/dispatch.rs", "use crate::handlers::info;"),
         ] {
             assert_eq!(violations(path, code), Vec::<String>::new(), "{path}: {code}");
         }
@@ -162,8 +158,8 @@ mod tests {
     #[test]
     fn import_from_higher_sublayer_is_rejected_in_every_spelling() {
         for (path, code) in [
-            ("storage/log/lane.rs", "use crate::storage::store::Store;"),
-            ("storage/log/lane.rs", "use crate::storage::{log::Log, store::Store};"),
+            ("storage/log/lane.rs", "use crate::store::Store;"),
+            ("storage/log/lane.rs", "use crate::{log::Log, store::Store};"),
             ("storage/log/lane.rs", "use super::super::store::Store;"),
             ("storage/log/mod.rs", "use super::store::Store;"),
             ("storage/log/mod.rs", "mod a {\n    use super::super::store::Store;\n}"),
@@ -175,15 +171,15 @@ mod tests {
 
     #[test]
     fn import_from_parent_module_is_rejected() {
-        assert_rejected("node/engine/mod.rs", "use super::Node;", "node/mod.rs");
-        assert_rejected("node/engine/jobs.rs", "let at = crate::node::now();", "node/mod.rs");
-        assert_rejected("node/repair/mod.rs", "use super::status::Status;", "node/mod.rs");
-        assert_rejected("server/stats/rates.rs", "use crate::server::Server;", "server/mod.rs");
+        assert_rejected("node/engine/mod.rs", "use super::Node;", "node/lib.rs");
+        assert_rejected("node/engine/jobs.rs", "let at = crate::now();", "node/lib.rs");
+        assert_rejected("node/repair/mod.rs", "use super::status::Status;", "node/lib.rs");
+        assert_rejected("server/stats/rates.rs", "use crate::Server;", "server/lib.rs");
     }
 
     #[test]
     fn only_dispatch_may_import_handlers() {
         assert_rejected("server/session/mod.rs", "use super::handlers::info;", "server/handlers");
-        assert_rejected("server/mod.rs", "\nuse handlers::info;", "server/handlers");
+        assert_rejected("server/lib.rs", "\nuse handlers::info;", "server/handlers");
     }
 }

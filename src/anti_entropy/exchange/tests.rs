@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::Hlc;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::Hlc;
 
 use super::*;
-use crate::anti_entropy::key_list::KeyDigest;
-use crate::anti_entropy::merkle::{BucketSet, fold};
-use crate::anti_entropy::range_sync::RangeSyncMessage;
+use crate::key_list::KeyDigest;
+use crate::merkle::{BucketSet, fold};
+use crate::range_sync::RangeSyncMessage;
 
 /// A key's version, and whether it is a removal. The merge is the greater one.
 type ModelEntry = (u64, bool);

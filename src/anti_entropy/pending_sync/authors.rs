@@ -1,11 +1,11 @@
-//! The conditions for [author watermarks](crate::anti_entropy::author_progress): when an author may
+//! The conditions for [author watermarks](crate::author_progress): when an author may
 //! report, when a replica may accept that, and when it has learned what a peer has purged.
 
-use crate::anti_entropy::author_progress::OwnProgress;
-use crate::anti_entropy::recovery::LossExtent;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::Hlc;
-use crate::causality::watermark::Watermark;
+use crate::author_progress::OwnProgress;
+use crate::recovery::LossExtent;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::Hlc;
+use kvorum_causality::watermark::Watermark;
 
 use super::{Effect, PeerSync, PendingSync, StreamState, SyncSeq};
 
@@ -103,9 +103,9 @@ impl PendingSync {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::anti_entropy::recovery::{Recovery, RecoveryQuorums};
-    use crate::base::id::Actor;
-    use crate::base::time::Dot;
+    use crate::recovery::{Recovery, RecoveryQuorums};
+    use kvorum_base::id::Actor;
+    use kvorum_base::time::Dot;
 
     fn with_one_peer() -> (PendingSync, VnodeId, NodeId) {
         let (vnode, peer) = (VnodeId(0), NodeId(2));

@@ -7,7 +7,7 @@
 //! Invariant: they stand in for the one pending exchange for which they were requested, and only
 //! for a failover. The vnode stays unsettled.
 
-use crate::base::id::{NodeId, VnodeId};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::{PeerSync, PendingSync, StreamState, SyncSeq};
 

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{NodeId, VnodeId};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::{Effect, PeerSync, PendingSync, SyncSeq, schedule_exchange, schedule_sync};
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{NodeId, VnodeId};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::{Effect, PeerSync, PendingSync, StreamState, SyncSeq, schedule_sync};
 

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, VnodeId};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::{CompletedExchange, Effect, PeerSync, PendingSync};
 

@@ -2,8 +2,8 @@
 //! peers, and another with only the first of them.
 
 use super::*;
-use crate::anti_entropy::ownership::Ownership;
-use crate::anti_entropy::recovery::RecoveryQuorums;
+use crate::ownership::Ownership;
+use crate::recovery::RecoveryQuorums;
 
 const BOTH: VnodeId = VnodeId(3);
 const FIRST: VnodeId = VnodeId(5);

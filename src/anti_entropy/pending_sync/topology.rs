@@ -12,10 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::anti_entropy::ownership::Ownership;
-use crate::anti_entropy::recovery::LossExtent;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
+use crate::ownership::Ownership;
+use crate::recovery::LossExtent;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
 
 use super::{Effect, JoiningVnode, PeerSync, PendingSync, StreamState, schedule_sync};
 
@@ -119,7 +119,7 @@ impl PendingSync {
 
     /// Sets the vnodes that are being copied from their other replicas, each since an epoch. Copies
     /// made for the same epoch remain valid.
-    pub fn set_joining(&mut self, joining: BTreeMap<VnodeId, u64>) {
+    pub(crate) fn set_joining(&mut self, joining: BTreeMap<VnodeId, u64>) {
         let mut before = std::mem::take(&mut self.joining);
         self.joining = joining
             .into_iter()

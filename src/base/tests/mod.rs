@@ -1,3 +1,3 @@
 //! Tests of `base` that are too long to stand inline.
 
-pub(crate) mod seeds;
+pub mod seeds;

@@ -4,19 +4,19 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The value of an environment variable, if it is a number.
-pub(crate) fn env_number(name: &str) -> Option<u64> {
+pub fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 /// Whether a single seed is being replayed for debugging.
-pub(crate) fn is_replay() -> bool {
+pub fn is_replay() -> bool {
     env_number("SEED").is_some()
 }
 
 /// Runs the seeds from `SIM_FROM` up to `SIM_TO` (by default the first `default_count`), or only
 /// `SEED`, and panics if any fails. `test` is the calling test's path. Returns whether enough seeds
 /// ran to check aggregate statistics.
-pub(crate) fn run_seeds(
+pub fn run_seeds(
     test: &str,
     default_count: u64,
     mut run: impl FnMut(u64) -> Result<(), String>,
@@ -35,7 +35,10 @@ pub(crate) fn run_seeds(
         if let Err(violation) = outcome {
             wrong += 1;
             println!("seed {seed}: {violation}");
-            println!("  replay: SEED={seed} cargo test --lib {test} -- --nocapture");
+            println!(
+                "  replay: SEED={seed} cargo test -p kvorum-{} -- --nocapture",
+                test.replacen("::", " ", 1)
+            );
         }
         if (seed + 1 - from).is_multiple_of(every) {
             println!("sim: {} seeds from {from}, {wrong} wrong", seed + 1 - from);

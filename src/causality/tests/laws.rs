@@ -2,9 +2,11 @@
 
 use std::fmt::Debug;
 
+use kvorum_base::tests::seeds::env_number;
+
 /// Scales a default number of cases by `PROPTEST_CASES`, relative to proptest's default of 256.
-pub(crate) fn scaled_case_count(base_count: u64) -> u64 {
-    base_count * u64::from(proptest::test_runner::Config::default().cases) / 256
+pub fn scaled_case_count(base_count: u64) -> u64 {
+    base_count * env_number("PROPTEST_CASES").unwrap_or(256) / 256
 }
 
 /// Checks the three laws on `a`, `b`, `c`, and returns the name of a violated one.
@@ -12,7 +14,7 @@ pub(crate) fn scaled_case_count(base_count: u64) -> u64 {
 /// * idempotent: duplicate messages are harmless;
 /// * commutative: messages may be reordered;
 /// * associative: relays are harmless.
-pub(crate) fn violated_law<T: Clone + PartialEq + Debug>(
+pub fn violated_law<T: Clone + PartialEq + Debug>(
     (a, b, c): (&T, &T, &T),
     merge: impl Fn(&mut T, &T),
 ) -> Option<&'static str> {

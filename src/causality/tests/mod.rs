@@ -1,3 +1,3 @@
 //! Tests of `causality` that are too long to stand inline.
 
-pub(crate) mod laws;
+pub mod laws;

@@ -1,8 +1,8 @@
 //! The rules that allow or deny commands: `+get`, `-config|set`, `+select|0` and `+@read`.
 
-use crate::command::spec::Spec;
-use crate::command::spec::flags::AclCategory;
-use crate::command::table;
+use crate::spec::Spec;
+use crate::spec::flags::AclCategory;
+use crate::table;
 
 use super::rule_error::RuleError;
 use super::selector::has_separator;

@@ -1,10 +1,11 @@
 //! Why a user may not run a request.
 
-use crate::command::spec::Spec;
+use crate::spec::Spec;
 
 /// What a user lacks. Of several selectors' denials, the greatest is reported, as in Redis.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Denial {
+pub enum Denial {
+    /// The user may not run the command.
     Command,
     /// The key at this position.
     Key(usize),
@@ -19,7 +20,7 @@ pub(crate) enum Denial {
 impl Denial {
     /// The explanation. It names a key or channel only if `args` is given: ACL DRYRUN does, and an
     /// error reply, which may end up in the client's log, does not.
-    pub(crate) fn explain(self, user: &[u8], spec: &Spec, args: Option<&[&[u8]]>) -> Vec<u8> {
+    pub fn explain(self, user: &[u8], spec: &Spec, args: Option<&[&[u8]]>) -> Vec<u8> {
         let lacks = |verb: &str, object: &[u8], kind: &str| {
             let (verb, kind) = (verb.as_bytes(), kind.as_bytes());
             [b"User ", user, b" has no permissions to ", verb, b" the '", object, b"' ", kind]
@@ -43,17 +44,17 @@ impl Denial {
     }
 
     /// The error reply to a client.
-    pub(crate) fn line(self, user: &[u8], spec: &Spec) -> Vec<u8> {
+    pub fn line(self, user: &[u8], spec: &Spec) -> Vec<u8> {
         self.with_code("NOPERM ", user, spec)
     }
 
     /// The error that a script gets.
-    pub(crate) fn line_in_script(self, user: &[u8], spec: &Spec) -> Vec<u8> {
+    pub fn line_in_script(self, user: &[u8], spec: &Spec) -> Vec<u8> {
         self.with_code("ERR ACL failure in script: ", user, spec)
     }
 
     /// The reply of a command that was allowed when it was queued, but is not at EXEC.
-    pub(crate) fn line_at_exec(self) -> String {
+    pub fn line_at_exec(self) -> String {
         let reason = match self {
             Denial::Command => "execute the command or subcommand",
             Denial::Channel(_) => "access one of the channels used as arguments",

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::spec::parse::is_keyword;
+use crate::spec::parse::is_keyword;
 
 use super::selector::RuleOptions;
 use super::user::{User, is_valid_name};
@@ -13,7 +13,7 @@ use super::user::{User, is_valid_name};
 ///
 /// # Errors
 /// The number of the first wrong line, from 1, and what is wrong with it.
-pub(crate) fn parse_users(text: &[u8], options: RuleOptions) -> Result<Vec<User>, (usize, String)> {
+pub fn parse_users(text: &[u8], options: RuleOptions) -> Result<Vec<User>, (usize, String)> {
     let (mut users, mut names) = (Vec::new(), BTreeSet::new());
     for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
         let words: Vec<&[u8]> =

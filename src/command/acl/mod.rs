@@ -9,11 +9,11 @@
 //! Keys are checked by the names that the client gives, before any database prefix is added.
 
 mod command_rule;
-pub(crate) mod denial;
-pub(crate) mod file;
+pub mod denial;
+pub mod file;
 pub(crate) mod rule_error;
-pub(crate) mod selector;
-pub(crate) mod user;
+pub mod selector;
+pub mod user;
 
 #[cfg(test)]
 mod tests;

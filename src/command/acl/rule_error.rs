@@ -4,7 +4,7 @@ use std::fmt;
 
 /// What is wrong with one rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RuleError {
+pub enum RuleError {
     Syntax,
     UnknownName,
     FirstArgOfSubcommand,
@@ -50,17 +50,17 @@ impl fmt::Display for RuleError {
 
 /// The first rule of a list that is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct RejectedRule {
+pub struct RejectedRule {
     /// Its position in the list, from 0.
-    pub(crate) position: usize,
+    pub position: usize,
     /// Its text, which may be a password: it is for the client that sent it, never for a log.
-    pub(crate) text: Vec<u8>,
-    pub(crate) error: RuleError,
+    pub text: Vec<u8>,
+    pub error: RuleError,
 }
 
 impl RejectedRule {
     /// The error reply of ACL SETUSER.
-    pub(crate) fn line(&self) -> Vec<u8> {
+    pub fn line(&self) -> Vec<u8> {
         let (before, after) = match self.error {
             error @ RuleError::UnmatchedParenthesis => {
                 (format!("ERR {error} starting at '"), "'.".to_owned())

@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use crate::command::args::glob;
-use crate::command::spec::flags::{Access, AccessFlags, Flag};
-use crate::command::spec::handler::{Pubsub, SessionCommand};
-use crate::command::spec::parse::is_keyword;
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::{self, key_access};
+use crate::args::glob;
+use crate::spec::flags::{Access, AccessFlags, Flag};
+use crate::spec::handler::{Pubsub, SessionCommand};
+use crate::spec::parse::is_keyword;
+use crate::spec::{ExecKind, Spec};
+use crate::table::{self, key_access};
 
 use super::command_rule::CommandRule;
 use super::denial::Denial;
@@ -19,11 +19,11 @@ const WRITE: u8 = 2;
 
 /// How rules are interpreted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct RuleOptions {
+pub struct RuleOptions {
     /// Whether a new selector starts with all channels (`acl-pubsub-default`).
-    pub(crate) has_all_channels: bool,
+    pub has_all_channels: bool,
     /// Whether the rules were accepted before, perhaps by a release with more commands.
-    pub(crate) is_stored: bool,
+    pub is_stored: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,7 +34,7 @@ struct KeyPattern {
 
 /// One set of permissions. The default allows nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Selector {
+pub struct Selector {
     /// The verdict on a command that no rule covers.
     has_all_commands: bool,
     /// The last rule that covers a command decides.
@@ -183,7 +183,7 @@ impl Selector {
     }
 
     /// The rules about commands.
-    pub(crate) fn command_rules(&self) -> Vec<Vec<u8>> {
+    pub fn command_rules(&self) -> Vec<Vec<u8>> {
         let base = if self.has_all_commands { b"+@all" } else { b"-@all" };
         [base.to_vec()]
             .into_iter()
@@ -192,7 +192,7 @@ impl Selector {
     }
 
     /// The rules about keys.
-    pub(crate) fn key_rules(&self) -> Vec<Vec<u8>> {
+    pub fn key_rules(&self) -> Vec<Vec<u8>> {
         let rule = |KeyPattern { glob, permissions }: &KeyPattern| {
             let prefix = match *permissions {
                 READ => "%R~",
@@ -210,7 +210,7 @@ impl Selector {
     }
 
     /// The rules about channels.
-    pub(crate) fn channel_rules(&self) -> Vec<Vec<u8>> {
+    pub fn channel_rules(&self) -> Vec<Vec<u8>> {
         match self.has_all_channels {
             true => vec![b"&*".to_vec()],
             false => self.channels.iter().map(|pattern| [b"&", &pattern[..]].concat()).collect(),

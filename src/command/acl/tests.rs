@@ -6,8 +6,8 @@ use super::denial::Denial;
 use super::file::parse_users;
 use super::selector::RuleOptions;
 use super::user::User;
-use crate::command::spec::flags::AclCategory;
-use crate::command::table::{self, resolve};
+use crate::spec::flags::AclCategory;
+use crate::table::{self, resolve};
 
 fn user(rules: &str) -> User {
     let (rules, options): (Vec<&str>, _) = (rules.split(' ').collect(), RuleOptions::default());

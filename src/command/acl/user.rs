@@ -5,21 +5,21 @@ use std::fmt;
 use sha2::{Digest, Sha256};
 use subtle::{Choice, ConstantTimeEq};
 
-use crate::command::key::sort;
-use crate::command::spec::handler::{Kv, PersistenceCommand, SessionCommand};
-use crate::command::spec::parse::is_keyword;
-use crate::command::spec::{ExecKind, Spec};
+use crate::key::sort;
+use crate::spec::handler::{Kv, PersistenceCommand, SessionCommand};
+use crate::spec::parse::is_keyword;
+use crate::spec::{ExecKind, Spec};
 
 use super::denial::Denial;
 use super::rule_error::{RejectedRule, RuleError};
 use super::selector::{RuleOptions, Selector, has_separator};
 
 /// The user of a connection that has not logged in as another.
-pub(crate) const DEFAULT_USER: &[u8] = b"default";
+pub const DEFAULT_USER: &[u8] = b"default";
 
 /// The SHA-256 of a password. `Debug` does not show it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PasswordHash([u8; 32]);
+pub struct PasswordHash([u8; 32]);
 
 impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -28,7 +28,8 @@ impl fmt::Debug for PasswordHash {
 }
 
 impl PasswordHash {
-    pub(crate) fn of(password: &[u8]) -> PasswordHash {
+    /// Hashes a password.
+    pub fn of(password: &[u8]) -> PasswordHash {
         PasswordHash(Sha256::digest(password).into())
     }
 
@@ -43,27 +44,28 @@ impl PasswordHash {
     }
 
     /// Its hexadecimal digits.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
 
 /// What a user logs in with. The default accepts nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Credentials {
+pub struct Credentials {
     /// Whether any password is accepted. There are no hashes then.
-    pub(crate) is_nopass: bool,
-    pub(crate) hashes: Vec<PasswordHash>,
+    pub is_nopass: bool,
+    /// The hashes of the accepted passwords.
+    pub hashes: Vec<PasswordHash>,
 }
 
 impl Credentials {
     /// Only this password.
-    pub(crate) fn only(hash: PasswordHash) -> Credentials {
+    pub fn only(hash: PasswordHash) -> Credentials {
         Credentials { is_nopass: false, hashes: vec![hash] }
     }
 
     /// Whether a password is right. The time taken does not depend on how much of it is.
-    pub(crate) fn accepts(&self, given: &PasswordHash) -> bool {
+    pub fn accepts(&self, given: &PasswordHash) -> bool {
         let matches = self.hashes.iter().map(|hash| hash.0.ct_eq(&given.0));
         self.is_nopass || matches.fold(Choice::from(0), |any, one| any | one).into()
     }
@@ -84,11 +86,13 @@ impl Credentials {
 
 /// A user of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct User {
-    pub(crate) name: Vec<u8>,
+pub struct User {
+    /// The name that AUTH takes.
+    pub name: Vec<u8>,
     /// Whether it may log in. Connections that have logged in go on regardless.
-    pub(crate) is_enabled: bool,
-    pub(crate) credentials: Credentials,
+    pub is_enabled: bool,
+    /// How the user authenticates.
+    pub credentials: Credentials,
     /// Only shown: RESTORE checks every payload.
     skips_sanitizing: bool,
     root: Selector,
@@ -96,13 +100,13 @@ pub(crate) struct User {
 }
 
 /// Whether a user may have this name.
-pub(crate) fn is_valid_name(name: &[u8]) -> bool {
+pub fn is_valid_name(name: &[u8]) -> bool {
     !has_separator(name)
 }
 
 impl User {
     /// A disabled user that may run nothing.
-    pub(crate) fn new(name: &[u8], options: RuleOptions) -> User {
+    pub fn new(name: &[u8], options: RuleOptions) -> User {
         let mut root = Selector::new(options);
         root.index_commands();
         User {
@@ -116,13 +120,13 @@ impl User {
     }
 
     /// The user `default` before any rule: it needs no password and may do everything.
-    pub(crate) fn unrestricted() -> User {
+    pub fn unrestricted() -> User {
         let (rules, options) = (["on", "nopass", "~*", "&*", "+@all"], RuleOptions::default());
         User::new(DEFAULT_USER, options).with_rules(&rules, options).expect("valid rules")
     }
 
     /// Applies rules from left to right. A selector may span several of them.
-    pub(crate) fn with_rules(
+    pub fn with_rules(
         mut self,
         words: &[impl AsRef<[u8]>],
         options: RuleOptions,
@@ -165,18 +169,18 @@ impl User {
     }
 
     /// The root selector, then the others.
-    pub(crate) fn selectors(&self) -> impl Iterator<Item = &Selector> {
+    pub fn selectors(&self) -> impl Iterator<Item = &Selector> {
         std::iter::once(&self.root).chain(&self.selectors)
     }
 
     /// Whether it may run every request, so that none needs a check.
-    pub(crate) fn is_unrestricted(&self) -> bool {
+    pub fn is_unrestricted(&self) -> bool {
         self.selectors().any(Selector::is_unrestricted)
     }
 
     /// Checks a request whose arity is right. Every route that runs a command calls this.
     #[inline(never)]
-    pub(crate) fn check(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
+    pub fn check(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
         self.check_named(spec, args)?;
         let Some(denial) = unnamed_reads(spec, args) else { return Ok(()) };
         let allows = |one: &Selector| one.can_read_all_keys() && one.check(spec, args).is_ok();
@@ -186,7 +190,7 @@ impl User {
     /// The part of [`User::check`] that ACL DRYRUN reports: the command, and the keys and channels
     /// among its arguments.
     #[inline]
-    pub(crate) fn check_named(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
+    pub fn check_named(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
         let Err(mut greatest) = self.root.check(spec, args) else { return Ok(()) };
         for selector in &self.selectors {
             let Err(denial) = selector.check(spec, args) else { return Ok(()) };
@@ -196,17 +200,17 @@ impl User {
     }
 
     /// Whether some selector may read `key`.
-    pub(crate) fn can_read(&self, key: &[u8]) -> bool {
+    pub fn can_read(&self, key: &[u8]) -> bool {
         self.selectors().any(|selector| selector.can_read(key))
     }
 
     /// Whether a subscription may go on.
-    pub(crate) fn can_listen(&self, name: &[u8], is_pattern: bool) -> bool {
+    pub fn can_listen(&self, name: &[u8], is_pattern: bool) -> bool {
         self.selectors().any(|selector| selector.allows_channel(name, is_pattern))
     }
 
     /// The flags that ACL GETUSER shows.
-    pub(crate) fn flags(&self) -> Vec<&'static str> {
+    pub fn flags(&self) -> Vec<&'static str> {
         let mut flags = vec![if self.is_enabled { "on" } else { "off" }];
         flags.extend(self.credentials.is_nopass.then_some("nopass"));
         flags.push(if self.skips_sanitizing {
@@ -218,7 +222,7 @@ impl User {
     }
 
     /// Rules that build this user from a new one. Each further selector is one rule.
-    pub(crate) fn rules(&self) -> Vec<Vec<u8>> {
+    pub fn rules(&self) -> Vec<Vec<u8>> {
         let mut rules: Vec<Vec<u8>> = self.flags().into_iter().map(Vec::from).collect();
         rules.extend(self.credentials.hashes.iter().map(|hash| format!("#{}", hash.text()).into()));
         rules.extend(self.root.rules());
@@ -228,7 +232,7 @@ impl User {
     }
 
     /// Its line in ACL LIST and in an ACL file.
-    pub(crate) fn line(&self) -> Vec<u8> {
+    pub fn line(&self) -> Vec<u8> {
         [b"user ", &self.name[..], b" ", &self.rules().join(&b' ')].concat()
     }
 }

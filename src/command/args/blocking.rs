@@ -12,13 +12,13 @@
 
 use std::time::Duration;
 
-use crate::base::time::UnixMs;
-use crate::command::spec::Spec;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::stream_layout::StreamReadLayout;
-use crate::value::number::{parse_pair, parse_strict_integer};
-use crate::value::view::ValueKind;
+use crate::spec::Spec;
+use crate::spec::error::CommandError;
+use crate::spec::flags::Flag;
+use crate::spec::stream_layout::StreamReadLayout;
+use kvorum_base::time::UnixMs;
+use kvorum_value::number::{parse_pair, parse_strict_integer};
+use kvorum_value::view::ValueKind;
 
 /// Parses the timeout of a wait that starts at `now`. `None` means no timeout.
 ///
@@ -91,8 +91,8 @@ pub fn is_null_reply(reply: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::table::resolve;
-    use crate::resp::reply::{Protocol, Reply};
+    use crate::table::resolve;
+    use kvorum_resp::reply::{Protocol, Reply};
 
     use super::*;
 

@@ -5,20 +5,20 @@ use std::collections::HashSet;
 
 use smallvec::SmallVec;
 
-use crate::base::limits::{RANDOM_SAMPLES_MAX, VALUE_SIZE_MAX};
-use crate::base::rng::SplitMix64;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::event::KeyEvents;
-use crate::command::spec::parse::parse_i64;
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::number::parse_strict_integer;
-use crate::value::view::{KeyView, ValueKind, WrongType};
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::event::KeyEvents;
+use crate::spec::parse::parse_i64;
+use kvorum_base::limits::{RANDOM_SAMPLES_MAX, VALUE_SIZE_MAX};
+use kvorum_base::rng::SplitMix64;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::{KeyView, ValueKind, WrongType};
 
 /// The elements of a key; empty if the key does not exist.
-pub(in crate::command) fn elements<'v, 'a>(
+pub(crate) fn elements<'v, 'a>(
     view: Option<&'v KeyView<'a>>,
     kind: ValueKind,
 ) -> Result<Cow<'v, CollectionView<'a>>, WrongType> {
@@ -30,14 +30,14 @@ pub(in crate::command) fn elements<'v, 'a>(
 
 /// A set of names. Most commands have so few that comparing them is cheaper than hashing.
 #[derive(Default)]
-pub(in crate::command) struct SeenNames<'a> {
+pub(crate) struct SeenNames<'a> {
     first: SmallVec<[&'a [u8]; 8]>,
     rest: Option<HashSet<&'a [u8]>>,
 }
 
 impl<'a> SeenNames<'a> {
     /// Adds a name, and returns whether it is new.
-    pub(in crate::command) fn insert(&mut self, name: &'a [u8]) -> bool {
+    pub(crate) fn insert(&mut self, name: &'a [u8]) -> bool {
         if self.first.contains(&name) {
             return false;
         }
@@ -50,7 +50,7 @@ impl<'a> SeenNames<'a> {
 }
 
 /// `names` without duplicates, in order of first occurrence.
-pub(in crate::command) fn distinct<'a>(
+pub(crate) fn distinct<'a>(
     names: impl Iterator<Item = &'a [u8]>,
 ) -> impl Iterator<Item = &'a [u8]> {
     let mut seen = SeenNames::default();
@@ -58,11 +58,7 @@ pub(in crate::command) fn distinct<'a>(
 }
 
 /// How many distinct names are not among the elements. Every `stride`-th argument is a name.
-pub(in crate::command) fn count_absent(
-    elements: &CollectionView<'_>,
-    args: &[&[u8]],
-    stride: usize,
-) -> usize {
+pub(crate) fn count_absent(elements: &CollectionView<'_>, args: &[&[u8]], stride: usize) -> usize {
     if args.len() == stride {
         return usize::from(!elements.contains(args[0]));
     }
@@ -70,7 +66,7 @@ pub(in crate::command) fn count_absent(
 }
 
 /// Removes the named elements and replies with the number that existed (HDEL, SREM, ZREM).
-pub(in crate::command) fn remove_named<'a>(
+pub(crate) fn remove_named<'a>(
     call: &mut CommandContext<'a, '_>,
     kind: ValueKind,
     events: KeyEvents,
@@ -89,7 +85,7 @@ pub(in crate::command) fn remove_named<'a>(
 }
 
 /// Replies with the number of elements (HLEN, SCARD, ZCARD).
-pub(in crate::command) fn reply_len<'a>(
+pub(crate) fn reply_len<'a>(
     call: &mut CommandContext<'a, '_>,
     kind: ValueKind,
 ) -> Result<(), CommandError<'a>> {
@@ -100,7 +96,7 @@ pub(in crate::command) fn reply_len<'a>(
 }
 
 /// Replies whether the named element exists (HEXISTS, SISMEMBER).
-pub(in crate::command) fn reply_contains<'a>(
+pub(crate) fn reply_contains<'a>(
     call: &mut CommandContext<'a, '_>,
     kind: ValueKind,
 ) -> Result<(), CommandError<'a>> {
@@ -111,14 +107,14 @@ pub(in crate::command) fn reply_contains<'a>(
 }
 
 /// Parses the count of a random sample. A negative count allows repeated elements.
-pub(in crate::command) fn parse_sample_count<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
+pub(crate) fn parse_sample_count<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
     let count = parse_i64(text)?;
     if count == i64::MIN { Err(CommandError::NotNegatable) } else { Ok(count) }
 }
 
 /// Picks the indices of `count` random elements of `fields`. Rejects a request that would build an
 /// unbounded reply from a small collection.
-pub(in crate::command) fn sample_indices<'a>(
+pub(crate) fn sample_indices<'a>(
     fields: &CollectionView<'_>,
     count: i64,
     with_values: bool,
@@ -145,7 +141,7 @@ pub(in crate::command) fn sample_indices<'a>(
 type CollectionArgs<'c, 'a> = &'c [&'a [u8]];
 
 /// Splits `numkeys key [key …] rest…` into the keys and the remaining arguments (SINTERCARD).
-pub(in crate::command) fn split_numkeys<'c, 'a>(
+pub(crate) fn split_numkeys<'c, 'a>(
     words: CollectionArgs<'c, 'a>,
 ) -> Result<(CollectionArgs<'c, 'a>, CollectionArgs<'c, 'a>), CommandError<'a>> {
     let [number, words @ ..] = words else { return Err(CommandError::Syntax) };

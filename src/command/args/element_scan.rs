@@ -5,11 +5,11 @@
 //! for the whole scan is returned; one added or removed meanwhile may be. As in Redis, a small
 //! collection is returned whole regardless of COUNT.
 
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::resp::double;
-use crate::value::view::ValueKind;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_resp::double;
+use kvorum_value::view::ValueKind;
 
 use super::collection::elements;
 use super::glob;
@@ -100,16 +100,16 @@ fn scan(call: &mut CommandContext<'_, '_>, kind: ValueKind) {
 }
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`.
-pub fn hscan(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hscan(call: &mut CommandContext<'_, '_>) {
     scan(call, ValueKind::Hash);
 }
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`.
-pub fn sscan(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sscan(call: &mut CommandContext<'_, '_>) {
     scan(call, ValueKind::Set);
 }
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]`.
-pub fn zscan(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zscan(call: &mut CommandContext<'_, '_>) {
     scan(call, ValueKind::Zset);
 }

@@ -3,7 +3,7 @@
 
 pub mod blocking;
 pub mod collection;
-pub mod element_scan;
+pub(crate) mod element_scan;
 pub mod glob;
 pub mod scan;
-pub mod time_unit;
+pub(crate) mod time_unit;

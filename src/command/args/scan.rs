@@ -13,13 +13,13 @@
 
 use std::fmt;
 
-use crate::base::id::VnodeId;
-use crate::command::spec::parse::is_keyword;
-use crate::value::number::parse_strict_integer;
-use crate::value::view::ValueKind;
+use crate::spec::parse::is_keyword;
+use kvorum_base::id::VnodeId;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::ValueKind;
 
 /// Default COUNT, the number of keys examined per call. Same as in Redis.
-pub const SCAN_COUNT_DEFAULT: usize = 10;
+pub(crate) const SCAN_COUNT_DEFAULT: usize = 10;
 
 /// The position of a SCAN.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

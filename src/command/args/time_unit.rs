@@ -1,12 +1,12 @@
 //! Time units of expiry arguments: EX, PX, EXAT, PXAT and the EXPIRE family.
 
-use crate::base::time::UnixMs;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::spec::error::CommandError;
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::time::UnixMs;
 
 /// The unit and origin of an expiry argument.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TimeUnit {
+pub(crate) enum TimeUnit {
     /// Seconds from now (EX).
     Seconds,
     /// Milliseconds from now (PX).
@@ -19,7 +19,7 @@ pub enum TimeUnit {
 
 impl TimeUnit {
     /// The unit named by an option of SET or GETEX.
-    pub fn from_option(word: &[u8]) -> Option<TimeUnit> {
+    pub(crate) fn from_option(word: &[u8]) -> Option<TimeUnit> {
         const WORDS: [(&str, TimeUnit); 4] = [
             ("EX", TimeUnit::Seconds),
             ("PX", TimeUnit::Milliseconds),
@@ -30,19 +30,19 @@ impl TimeUnit {
     }
 
     /// Whether the argument is relative to the current time.
-    pub(in crate::command) const fn is_relative(self) -> bool {
+    pub(crate) const fn is_relative(self) -> bool {
         matches!(self, TimeUnit::Seconds | TimeUnit::Milliseconds)
     }
 
     /// Converts `amount` to Unix milliseconds, which may be negative. `None` on overflow.
-    pub(in crate::command) fn to_unix_ms(self, amount: i64, now: UnixMs) -> Option<i64> {
+    pub(crate) fn to_unix_ms(self, amount: i64, now: UnixMs) -> Option<i64> {
         let factor = if matches!(self, TimeUnit::Seconds | TimeUnit::SecondsAt) { 1000 } else { 1 };
         let base = if self.is_relative() { now.0 as i64 } else { 0 };
         amount.checked_mul(factor)?.checked_add(base)
     }
 
     /// Parses the expiry time of SET and related commands. The amount must be positive.
-    pub fn parse_expiry<'a>(
+    pub(crate) fn parse_expiry<'a>(
         self,
         amount: &[u8],
         now: UnixMs,

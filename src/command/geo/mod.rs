@@ -7,15 +7,15 @@ mod area;
 mod geohash;
 mod query;
 mod search;
-pub mod specs;
+pub(crate) mod specs;
 
 #[cfg(test)]
 mod tests;
 
 use smallvec::SmallVec;
 
-use crate::resp::reply::Reply;
-use crate::value::view::ValueKind;
+use kvorum_resp::reply::Reply;
+use kvorum_value::view::ValueKind;
 
 use super::args::collection::elements;
 use super::spec::CommandContext;
@@ -27,7 +27,7 @@ use geohash::Position;
 use query::{parse_position, parse_unit_m};
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member [longitude latitude member …]`.
-pub fn geoadd(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn geoadd(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (options, words) = ZaddOptions::parse_for_geoadd(&call.args[2..])?;
         let (triples @ [_, ..], []) = words.as_chunks::<3>() else {
@@ -42,7 +42,7 @@ pub fn geoadd(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `GEOPOS key [member …]`.
-pub fn geopos(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn geopos(call: &mut CommandContext<'_, '_>) {
     reply_each_member(call, |reply, position| match position {
         Some(position) => reply_position(reply, position),
         None => reply.null_array(),
@@ -50,7 +50,7 @@ pub fn geopos(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `GEOHASH key [member …]`.
-pub fn geohash(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn geohash(call: &mut CommandContext<'_, '_>) {
     reply_each_member(call, |reply, position| match position {
         Some(position) => reply.bulk(&position.to_text()),
         None => reply.null(),
@@ -72,7 +72,7 @@ fn reply_each_member(call: &mut CommandContext<'_, '_>, write: fn(&mut Reply, Op
 }
 
 /// `GEODIST key member1 member2 [M | KM | FT | MI]`.
-pub fn geodist(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn geodist(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let unit_m = match call.args[4..] {
             [] => 1.0,

@@ -3,10 +3,10 @@
 //! Checks run in Redis's order, because clients can see which error comes first. A member that
 //! names the centre is looked up as soon as it is parsed.
 
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::zset::score::{parse_double, parse_score};
-use crate::value::collection_view::CollectionView;
+use crate::spec::error::CommandError;
+use crate::spec::parse::{is_keyword, parse_i64};
+use crate::zset::score::{parse_double, parse_score};
+use kvorum_value::collection_view::CollectionView;
 
 use super::area::{AreaShape, SearchArea};
 use super::geohash::Position;

@@ -5,15 +5,15 @@
 
 use std::borrow::Cow;
 
-use crate::base::events::EventClass;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::reply_or_error;
-use crate::command::spec::event::{KeyEvent, KeyEvents};
-use crate::command::zset::range::store;
-use crate::resp::reply::Reply;
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::view::ValueKind;
+use crate::spec::CommandContext;
+use crate::spec::error::reply_or_error;
+use crate::spec::event::{KeyEvent, KeyEvents};
+use crate::zset::range::store;
+use kvorum_base::events::EventClass;
+use kvorum_resp::reply::Reply;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::view::ValueKind;
 
 use super::area::SearchArea;
 use super::geohash::Position;
@@ -126,32 +126,32 @@ fn search(call: &mut CommandContext<'_, '_>, syntax: SearchSyntax) {
 }
 
 /// `GEOSEARCH key <FROMMEMBER … | FROMLONLAT …> <BYRADIUS … | BYBOX …> [option …]`.
-pub fn geosearch(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn geosearch(call: &mut CommandContext<'_, '_>) {
     search(call, SearchSyntax::Search);
 }
 
 /// `GEOSEARCHSTORE destination source …`: replaces the destination, including its TTL. An empty
 /// result deletes it.
-pub fn geosearchstore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn geosearchstore(call: &mut CommandContext<'_, '_>) {
     search(call, SearchSyntax::SearchStore);
 }
 
 /// `GEORADIUS key longitude latitude radius unit [option …] [STORE key | STOREDIST key]`.
-pub fn georadius(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn georadius(call: &mut CommandContext<'_, '_>) {
     search(call, SearchSyntax::Radius { by_member: false, can_store: true });
 }
 
 /// `GEORADIUS_RO key longitude latitude radius unit [option …]`.
-pub fn georadius_ro(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn georadius_ro(call: &mut CommandContext<'_, '_>) {
     search(call, SearchSyntax::Radius { by_member: false, can_store: false });
 }
 
 /// `GEORADIUSBYMEMBER key member radius unit [option …] [STORE key | STOREDIST key]`.
-pub fn georadiusbymember(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn georadiusbymember(call: &mut CommandContext<'_, '_>) {
     search(call, SearchSyntax::Radius { by_member: true, can_store: true });
 }
 
 /// `GEORADIUSBYMEMBER_RO key member radius unit [option …]`.
-pub fn georadiusbymember_ro(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn georadiusbymember_ro(call: &mut CommandContext<'_, '_>) {
     search(call, SearchSyntax::Radius { by_member: true, can_store: false });
 }

@@ -1,11 +1,11 @@
 //! Command specs of the geo commands.
 
-use crate::command::geo;
-use crate::command::spec::common_args::{CONSTANT, KEY, PER_NAMED, zadd_reads_old_value};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{CommandFn, ExecKind, Spec};
+use crate::geo;
+use crate::spec::common_args::{CONSTANT, KEY, PER_NAMED, zadd_reads_old_value};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{CommandFn, ExecKind, Spec};
 
 use super::search;
 
@@ -88,7 +88,7 @@ const fn without_store(args: &'static [Arg]) -> &'static [Arg] {
 }
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     geo_spec("geoadd", -5, &[Write, Denyoom, Blind], geo::geoadd)
         .blind_unless(zadd_reads_old_value)
         .keys(&[KeySpec::at(1, &[Rw, Update])])

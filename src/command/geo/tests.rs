@@ -3,8 +3,8 @@
 
 use proptest::prelude::*;
 
-use crate::command::table;
-use crate::command::tests::model::{Model, run, split_args};
+use crate::table;
+use crate::tests::model::{Model, run, split_args};
 
 use super::area::{AreaShape, SearchArea, distance_m};
 use super::geohash::{GridCell, PRECISION_MAX, Position};

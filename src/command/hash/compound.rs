@@ -5,17 +5,17 @@
 
 use std::borrow::Cow;
 
-use crate::base::time::UnixMs;
-use crate::command::args::collection::{SeenNames, distinct, elements};
-use crate::command::args::time_unit::TimeUnit;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, KeyEvents, NEW};
-use crate::command::spec::parse::is_keyword;
-use crate::value::collection_view::CollectionView;
-use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::number::parse_strict_integer;
-use crate::value::view::ValueKind;
+use crate::args::collection::{SeenNames, distinct, elements};
+use crate::args::time_unit::TimeUnit;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, KeyEvents, NEW};
+use crate::spec::parse::is_keyword;
+use kvorum_base::time::UnixMs;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::mutation::{Edit, Expire, Mutation};
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::ValueKind;
 
 use super::expiry::{HEXPIRE, HPERSIST, parse_expiry, parse_fields};
 use super::{HDEL, HSET, reply_value};
@@ -155,7 +155,7 @@ pub(super) fn hsetex_reads_old_value(args: &[&[u8]]) -> bool {
 
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS numfields
 /// field value [field value …]`: writes all fields, or none if a condition fails.
-pub fn hsetex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hsetex(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let options = FieldOptions::parse(&call.args[2..], &HSETEX, call.now)?;
@@ -200,7 +200,7 @@ pub fn hsetex(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS numfields field [field …]`.
-pub fn hgetex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hgetex(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let view = call.views.view(key);
@@ -233,7 +233,7 @@ pub fn hgetex(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HGETDEL key FIELDS numfields field [field …]`.
-pub fn hgetdel(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hgetdel(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;

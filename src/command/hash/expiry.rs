@@ -14,18 +14,18 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use crate::base::events::EventClass;
-use crate::base::time::UnixMs;
-use crate::command::args::collection::elements;
-use crate::command::args::time_unit::TimeUnit;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{KeyEvent, KeyEvents};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::number::parse_strict_integer;
-use crate::value::view::ValueKind;
+use crate::args::collection::elements;
+use crate::args::time_unit::TimeUnit;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{KeyEvent, KeyEvents};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::events::EventClass;
+use kvorum_base::time::UnixMs;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::ValueKind;
 
 use super::HDEL;
 
@@ -179,17 +179,17 @@ fn expire(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'static s
 }
 
 /// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS numfields field [field …]`.
-pub fn hexpire(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hexpire(call: &mut CommandContext<'_, '_>) {
     expire(call, TimeUnit::Seconds, "hexpire");
 }
 
 /// `HPEXPIRE key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field …]`.
-pub fn hpexpire(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hpexpire(call: &mut CommandContext<'_, '_>) {
     expire(call, TimeUnit::Milliseconds, "hpexpire");
 }
 
 /// `HEXPIREAT key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field …]`.
-pub fn hexpireat(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hexpireat(call: &mut CommandContext<'_, '_>) {
     expire(call, TimeUnit::SecondsAt, "hexpireat");
 }
 
@@ -199,7 +199,7 @@ pub fn hpexpireat(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HPERSIST key FIELDS numfields field [field …]`.
-pub fn hpersist(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hpersist(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         check_type(call)?;
         let names = parse_fields(&call.args[2..], CommandError::TtlNumFields)?;
@@ -235,17 +235,17 @@ fn reply_expiry(call: &mut CommandContext<'_, '_>, unit: TimeUnit) {
 }
 
 /// `HTTL key FIELDS numfields field [field …]`: seconds left.
-pub fn httl(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn httl(call: &mut CommandContext<'_, '_>) {
     reply_expiry(call, TimeUnit::Seconds);
 }
 
 /// `HPTTL key FIELDS numfields field [field …]`: milliseconds left.
-pub fn hpttl(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hpttl(call: &mut CommandContext<'_, '_>) {
     reply_expiry(call, TimeUnit::Milliseconds);
 }
 
 /// `HEXPIRETIME key FIELDS numfields field [field …]`: seconds since the epoch.
-pub fn hexpiretime(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hexpiretime(call: &mut CommandContext<'_, '_>) {
     reply_expiry(call, TimeUnit::SecondsAt);
 }
 

@@ -5,21 +5,21 @@
 //! concurrent delete. HSET clears a field's TTL; an increment keeps it
 //! ([`hash_expiry`](expiry)).
 
-pub mod compound;
+pub(crate) mod compound;
 pub mod expiry;
 pub mod specs;
 
 #[cfg(test)]
 mod tests;
 
-use crate::base::events::EventClass;
-use crate::base::rng::SplitMix64;
-use crate::resp::reply::Protocol;
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::number::{is_finite, parse_float, parse_strict_integer};
-use crate::value::view::ValueKind;
+use kvorum_base::events::EventClass;
+use kvorum_base::rng::SplitMix64;
+use kvorum_resp::reply::Protocol;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Amount, Edit, Mutation};
+use kvorum_value::number::{is_finite, parse_float, parse_strict_integer};
+use kvorum_value::view::ValueKind;
 
 use super::args::collection::{
     count_absent, elements, parse_sample_count, remove_named, reply_contains, reply_len,
@@ -64,7 +64,7 @@ pub fn hset(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HMSET key field value [field value …]`.
-pub fn hmset(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hmset(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         set_fields(call, "hmset")?;
         call.reply.ok();
@@ -73,7 +73,7 @@ pub fn hmset(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HSETNX key field value`.
-pub fn hsetnx(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hsetnx(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, field) = (call.args[1], call.args[2]);
         let view = call.views.view(key);
@@ -105,7 +105,7 @@ pub fn hget(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HMGET key field [field …]`.
-pub fn hmget(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hmget(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
@@ -118,7 +118,7 @@ pub fn hmget(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HSTRLEN key field`.
-pub fn hstrlen(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hstrlen(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
@@ -129,17 +129,17 @@ pub fn hstrlen(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HEXISTS key field`.
-pub fn hexists(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hexists(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| reply_contains(call, ValueKind::Hash));
 }
 
 /// `HLEN key`.
-pub fn hlen(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hlen(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| reply_len(call, ValueKind::Hash));
 }
 
 /// `HDEL key field [field …]`.
-pub fn hdel(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hdel(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| remove_named(call, ValueKind::Hash, HDEL));
 }
 
@@ -158,7 +158,7 @@ pub fn hgetall(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HKEYS key`.
-pub fn hkeys(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hkeys(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
@@ -169,7 +169,7 @@ pub fn hkeys(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HVALS key`.
-pub fn hvals(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hvals(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
@@ -195,7 +195,7 @@ fn push_increment(
 }
 
 /// `HINCRBY key field increment`.
-pub fn hincrby(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hincrby(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let by = parse_i64(call.args[3])?;
         let view = call.views.view(call.args[1]);
@@ -217,7 +217,7 @@ pub fn hincrby(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HINCRBYFLOAT key field increment`.
-pub fn hincrbyfloat(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hincrbyfloat(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let increment = parse_amount(call.args[3])?;
         if !is_finite(increment) {
@@ -238,7 +238,7 @@ pub fn hincrbyfloat(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`.
-pub fn hrandfield(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn hrandfield(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let options = match call.args[2..] {
             [] => None,

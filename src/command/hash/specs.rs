@@ -1,14 +1,14 @@
 //! Command specs of the hash commands.
 
-use crate::command::args::element_scan;
-use crate::command::hash;
-use crate::command::spec::common_args::{
+use crate::args::element_scan;
+use crate::hash;
+use crate::spec::common_args::{
     CONSTANT, KEY, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS, VALUE, expiration_options,
 };
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{CommandFn, ExecKind, Spec};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{CommandFn, ExecKind, Spec};
 
 use super::{compound, expiry};
 
@@ -79,7 +79,7 @@ const UPDATE_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Update])];
 const INCREMENT_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Exposed, Update])];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     hash_spec("hset", -4, &[Write, Denyoom, Fast, Blind], hash::hset)
         .keys(UPDATE_KEY)
         .docs(

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use crate::base::limits::RANDOM_SAMPLES_MAX;
-use crate::base::time::UnixMs;
-use crate::command::tests::model::{Model, handler_for, invoke, invoke_with_random, split_args};
-use crate::resp::reply::Protocol;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::view::ValueKind;
+use crate::tests::model::{Model, handler_for, invoke, invoke_with_random, split_args};
+use kvorum_base::limits::RANDOM_SAMPLES_MAX;
+use kvorum_base::time::UnixMs;
+use kvorum_resp::reply::Protocol;
+use kvorum_value::mutation::{Amount, Edit, Mutation};
+use kvorum_value::view::ValueKind;
 
 /// A time far in the future: the year 2100.
 const AT: u64 = 4_102_444_800_000;
@@ -475,12 +475,12 @@ proptest! {
     /// error.
     #[test]
     fn arbitrary_arguments_get_exactly_one_reply(
-        row in 0..super::specs::SPECS.len() + crate::command::set::specs::SPECS.len(),
+        row in 0..super::specs::SPECS.len() + crate::set::specs::SPECS.len(),
         arguments in prop::collection::vec(any_arg(), 0..8),
     ) {
         let mut model = populated_model();
         run(&mut model, "SADD set m n");
-        let rows = super::specs::SPECS.iter().chain(crate::command::set::specs::SPECS);
+        let rows = super::specs::SPECS.iter().chain(crate::set::specs::SPECS);
         let row = rows.into_iter().nth(row).expect("a spec");
         let mut request: Vec<&[u8]> = vec![row.name.as_bytes()];
         request.extend(arguments.iter().map(Vec::as_slice));

@@ -9,16 +9,16 @@
 //! ```
 //!
 //! Handlers treat rewritten keys like any other key. A handler that puts a key into its reply
-//! converts it back with [`name_of`](crate::ring::database::name_of).
+//! converts it back with [`name_of`](kvorum_ring::database::name_of).
 
 use smallvec::SmallVec;
 
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::command::spec::Spec;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::{is_keyword, parse_i32};
-use crate::ring::database::{Database, StoredKey};
-use crate::ring::key_placement::KeyPlacement;
+use crate::spec::Spec;
+use crate::spec::error::CommandError;
+use crate::spec::parse::{is_keyword, parse_i32};
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_ring::database::{Database, StoredKey};
+use kvorum_ring::key_placement::KeyPlacement;
 
 use super::sort::pattern_prefixes;
 
@@ -160,7 +160,7 @@ fn parse_copy_options<'a>(
 /// # Errors
 /// The options are invalid, or they name a database other than the key's, which happens when a node
 /// of an earlier release forwarded the request.
-pub fn copy_replaces<'a>(to: &[u8], words: &[&'a [u8]]) -> Result<bool, CommandError<'a>> {
+pub(crate) fn copy_replaces<'a>(to: &[u8], words: &[&'a [u8]]) -> Result<bool, CommandError<'a>> {
     let database = Database::of(to);
     let (replace, target) = parse_copy_options(words, |word| match parse_i32(word)? {
         number if number == i32::from(database.0) => Ok(database),
@@ -175,8 +175,8 @@ pub fn copy_replaces<'a>(to: &[u8], words: &[&'a [u8]]) -> Result<bool, CommandE
 
 #[cfg(test)]
 mod tests {
-    use crate::command::table::resolve;
-    use crate::ring::database::name_of;
+    use crate::table::resolve;
+    use kvorum_ring::database::name_of;
 
     use super::*;
 

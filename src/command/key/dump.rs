@@ -1,6 +1,6 @@
 //! DUMP and RESTORE: value serialization for clients.
 //!
-//! Payloads are in [Redis's format](crate::rdb::payload). Earlier releases had the native format
+//! Payloads are in [Redis's format](kvorum_rdb::payload). Earlier releases had the native format
 //! below, which RESTORE still accepts. DUMP writes it only where RDB would not do: while a member
 //! runs such a release and may coordinate the RESTORE, and for a stream in which concurrent writers
 //! chose the same id.
@@ -26,25 +26,25 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use crate::base::hash::HashSeed;
-use crate::base::limits::{VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX};
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::command::args::time_unit::TimeUnit;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::string::hyperloglog::merged_string;
-use crate::rdb::value::{HashField, RdbValue};
-use crate::rdb::{self, Dialect};
-use crate::value::element::Element;
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::stream::export::is_valid_export;
-use crate::value::stream::{self, StreamView};
-use crate::value::view::{KeyView, ValueKind, WrongType};
+use crate::args::time_unit::TimeUnit;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::spec::parse::{is_keyword, parse_i64};
+use crate::string::hyperloglog::merged_string;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::limits::{VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX};
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_rdb::value::{HashField, RdbValue};
+use kvorum_rdb::{self as rdb, Dialect};
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::stream::export::is_valid_export;
+use kvorum_value::stream::{self, StreamView};
+use kvorum_value::view::{KeyView, ValueKind, WrongType};
 
-pub(in crate::command) const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];
+pub(crate) const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];
 
 const MAGIC: [u8; 2] = *b"KV";
 const FORMAT: u8 = 1;
@@ -89,7 +89,7 @@ impl From<RestoreError> for CommandError<'_> {
 
 /// A decoded payload.
 #[derive(Clone, PartialEq, Debug)]
-pub(in crate::command) enum DumpValue<'a> {
+pub(crate) enum DumpValue<'a> {
     String(Cow<'a, [u8]>),
     Collection(ValueKind, Vec<Element<'a>>),
 }
@@ -148,11 +148,7 @@ fn encode_payload(
 
 impl<'a> DumpValue<'a> {
     /// The write that replaces a key with this value, less what has expired by `now`.
-    pub(in crate::command) fn into_mutation(
-        self,
-        expire_at: Option<UnixMs>,
-        now: UnixMs,
-    ) -> Mutation<'a> {
+    pub(crate) fn into_mutation(self, expire_at: Option<UnixMs>, now: UnixMs) -> Mutation<'a> {
         let is_expired = |at: Option<UnixMs>| at.is_some_and(|at| at <= now);
         match self {
             _ if is_expired(expire_at) => Mutation::Delete,
@@ -251,17 +247,17 @@ fn encode_native(value: &DumpValue<'_>) -> Vec<u8> {
 }
 
 /// The value in a payload of the native format; `None` for any other payload.
-pub(crate) fn native_payload_as_rdb(payload: &[u8]) -> Option<RdbValue<'_>> {
+pub fn native_payload_as_rdb(payload: &[u8]) -> Option<RdbValue<'_>> {
     decode_native(payload).ok().map(DumpValue::into_rdb)
 }
 
 /// The reverse; `None` for a value that RESTORE would reject.
-pub(crate) fn rdb_as_native_payload(value: RdbValue<'_>) -> Option<Vec<u8>> {
+pub fn rdb_as_native_payload(value: RdbValue<'_>) -> Option<Vec<u8>> {
     DumpValue::from_rdb(value).map(|value| encode_native(&value))
 }
 
 /// Validates and decodes a payload.
-pub(in crate::command) fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
+pub(crate) fn decode_payload(payload: &[u8]) -> Result<DumpValue<'_>, RestoreError> {
     // No RDB type has this first byte.
     if payload.starts_with(&MAGIC) {
         return decode_native(payload);
@@ -334,7 +330,7 @@ fn read_elements(kind: ValueKind, body: &[u8]) -> Result<Vec<Element<'_>>, WireE
 }
 
 /// `DUMP key`.
-pub fn dump_key(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn dump_key(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         match call.views.view(key) {

@@ -3,13 +3,13 @@
 //! A key expires at an absolute time in milliseconds and is gone from that millisecond on, so an
 //! expiry time at or before `now` deletes the key instead.
 
-use crate::base::time::UnixMs;
-use crate::command::args::time_unit::TimeUnit;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, EXPIRE, PERSIST};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::mutation::Mutation;
+use crate::args::time_unit::TimeUnit;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, EXPIRE, PERSIST};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::time::UnixMs;
+use kvorum_value::mutation::Mutation;
 
 /// The NX, XX, GT and LT conditions of EXPIRE on the key's current TTL.
 #[derive(Clone, Copy, Default)]
@@ -89,12 +89,12 @@ pub fn expire(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `PEXPIRE key milliseconds [NX | XX | GT | LT]`.
-pub fn pexpire(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn pexpire(call: &mut CommandContext<'_, '_>) {
     set_expiry(call, TimeUnit::Milliseconds, "pexpire");
 }
 
 /// `EXPIREAT key unix-time-seconds [NX | XX | GT | LT]`.
-pub fn expireat(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn expireat(call: &mut CommandContext<'_, '_>) {
     set_expiry(call, TimeUnit::SecondsAt, "expireat");
 }
 
@@ -123,12 +123,12 @@ pub fn ttl(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `PTTL key`: milliseconds left.
-pub fn pttl(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn pttl(call: &mut CommandContext<'_, '_>) {
     reply_expiry(call, TimeUnit::Milliseconds);
 }
 
 /// `EXPIRETIME key`: seconds since the epoch, rounded to the nearest.
-pub fn expiretime(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn expiretime(call: &mut CommandContext<'_, '_>) {
     reply_expiry(call, TimeUnit::SecondsAt);
 }
 

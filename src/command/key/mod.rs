@@ -5,16 +5,16 @@ pub mod dump;
 pub mod expiry;
 pub mod object;
 pub mod sort;
-pub mod sort_specs;
+pub(crate) mod sort_specs;
 pub mod specs;
 
 #[cfg(test)]
 mod tests;
 
-use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::stream::StreamView;
-use crate::value::view::{KeyView, ValueKind};
+use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::stream::StreamView;
+use kvorum_value::view::{KeyView, ValueKind};
 
 use super::spec::CommandContext;
 use super::spec::error::{CommandError, reply_or_error};
@@ -30,7 +30,7 @@ const MOVE: KeyEvents =
 const COPY: KeyEvents = &[NEW, KeyEvent::generic("copy_to")];
 
 /// Handles one key of `DEL key [key …]` or `UNLINK key [key …]`: replies 1 if it existed.
-pub fn del_part(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn del_part(call: &mut CommandContext<'_, '_>) {
     let key = call.args[1];
     let exists = call.views.view(key).is_some();
     if exists {
@@ -40,13 +40,13 @@ pub fn del_part(call: &mut CommandContext<'_, '_>) {
 }
 
 /// Handles one key of `EXISTS key [key …]` or `TOUCH key [key …]`: replies 1 if it exists.
-pub fn exists_part(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn exists_part(call: &mut CommandContext<'_, '_>) {
     let exists = call.views.view(call.args[1]).is_some();
     call.reply.integer(i64::from(exists));
 }
 
 /// `TYPE key`.
-pub fn type_of(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn type_of(call: &mut CommandContext<'_, '_>) {
     let name = call.views.view(call.args[1]).map_or("none", |view| view.kind.name());
     call.reply.simple(name);
 }
@@ -87,7 +87,7 @@ pub fn rename(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `RENAMENX key newkey`.
-pub fn renamenx(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn renamenx(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let moved = move_key(call, call.args[2], true, RENAME)?;
         call.reply.integer(i64::from(moved));
@@ -96,7 +96,7 @@ pub fn renamenx(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `MOVE key db`, [rewritten](database) to end with `TO` and the stored key in the target database.
-pub fn move_to_db(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn move_to_db(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let to = *call.args.get(4).ok_or(CommandError::Syntax)?;
         let moved = match move_key(call, to, true, MOVE) {

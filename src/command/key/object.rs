@@ -1,12 +1,12 @@
 //! Key introspection: OBJECT and MEMORY USAGE.
 
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::number::parse_strict_integer;
-use crate::value::view::{AccessInfo, KeyView, ValueKind};
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::{AccessInfo, KeyView, ValueKind};
 
 /// Longest string that Redis encodes as `embstr`, in one allocation with its header.
 const EMBSTR_SIZE_MAX: usize = 44;
@@ -29,7 +29,7 @@ fn with_key<'a, 'r>(
 }
 
 /// `OBJECT ENCODING key`: the encoding that Redis would use for this value.
-pub fn object_encoding(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn object_encoding(call: &mut CommandContext<'_, '_>) {
     with_key(call, |call, view| {
         call.reply.bulk(encoding(&view)?.as_bytes());
         Ok(())
@@ -108,7 +108,7 @@ fn listpack_size(value: &[u8]) -> usize {
 }
 
 /// `OBJECT REFCOUNT key`: values are never shared here.
-pub fn object_refcount(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn object_refcount(call: &mut CommandContext<'_, '_>) {
     with_key(call, |call, _| {
         call.reply.integer(1);
         Ok(())
@@ -134,7 +134,7 @@ fn with_usage<'a, 'r>(
 }
 
 /// `OBJECT IDLETIME key`: seconds since the last known access.
-pub fn object_idletime(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn object_idletime(call: &mut CommandContext<'_, '_>) {
     with_usage(call, |call, usage| {
         Ok(match usage {
             AccessInfo::Untracked => 0,
@@ -147,7 +147,7 @@ pub fn object_idletime(call: &mut CommandContext<'_, '_>) {
 
 /// `OBJECT FREQ key`: recent access frequency on Redis's LFU scale. If access is not tracked, fails
 /// like Redis without an LFU policy.
-pub fn object_freq(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn object_freq(call: &mut CommandContext<'_, '_>) {
     with_usage(call, |_, usage| match usage {
         AccessInfo::Untracked => Err(CommandError::NoFrequency),
         AccessInfo::Tracked { frequency, .. } => Ok(frequency.into()),
@@ -156,7 +156,7 @@ pub fn object_freq(call: &mut CommandContext<'_, '_>) {
 
 /// `MEMORY USAGE key [SAMPLES count]`: the exact size in bytes, so SAMPLES is ignored. A cold value
 /// takes no memory and is not loaded.
-pub fn memory_usage(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn memory_usage(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         check_samples(call.args.get(3..).ok_or(CommandError::Arity("memory|usage"))?)?;
         match call.views.memory(call.args[2]) {
@@ -184,12 +184,12 @@ fn check_samples<'a>(words: &[&'a [u8]]) -> Result<(), CommandError<'a>> {
 mod tests {
     use smallvec::SmallVec;
 
-    use crate::base::time::UnixMs;
-    use crate::resp::reply::{Protocol, Reply};
-    use crate::value::view::{ColdMisses, KeyReader, ViewValue};
+    use kvorum_base::time::UnixMs;
+    use kvorum_resp::reply::{Protocol, Reply};
+    use kvorum_value::view::{ColdMisses, KeyReader, ViewValue};
 
     use super::*;
-    use crate::command::spec::CommandFn;
+    use crate::spec::CommandFn;
 
     /// A single key with known access statistics and a cold value.
     struct ColdKeyViews(AccessInfo, ColdMisses);

@@ -16,18 +16,18 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::events::EventClass;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::spec::{CommandContext, Spec};
-use crate::ring::database::{Database, StoredKey, keyspace_vnode};
-use crate::ring::slot::slot_of;
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::mutation::Mutation;
-use crate::value::number::parse_pair;
-use crate::value::view::{KeyView, ValueKind, WrongType};
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::spec::parse::{is_keyword, parse_i64};
+use crate::spec::{CommandContext, Spec};
+use kvorum_base::events::EventClass;
+use kvorum_ring::database::{Database, StoredKey, keyspace_vnode};
+use kvorum_ring::slot::slot_of;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::number::parse_pair;
+use kvorum_value::view::{KeyView, ValueKind, WrongType};
 
 const SORTSTORE: KeyEvents = &[KeyEvent::new(EventClass::List, "sortstore")];
 
@@ -128,7 +128,7 @@ pub fn has_cross_slot_pattern(spec: &Spec, args: &[&[u8]]) -> bool {
 
 /// The first option of a SORT that needs read access to all keys: BY with a `*`, or GET of anything
 /// but the element itself.
-pub fn pattern_option(args: &[&[u8]]) -> Option<&'static str> {
+pub(crate) fn pattern_option(args: &[&[u8]]) -> Option<&'static str> {
     args[2..].windows(2).find_map(|pair| match *pair {
         [word, pattern] if is_keyword(word, "BY") && pattern.contains(&b'*') => Some("BY"),
         [word, pattern] if is_keyword(word, "GET") && pattern != SELF_PATTERN => Some("GET"),
@@ -366,7 +366,7 @@ pub fn sort(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `SORT_RO`: SORT without STORE.
-pub fn sort_ro(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sort_ro(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| run(call, false));
 }
 
@@ -400,7 +400,7 @@ mod tests {
 
     #[test]
     fn only_star_patterns_read_other_keys() {
-        let [spec, ..] = crate::command::key::sort_specs::SPECS else { panic!("no SORT") };
+        let [spec, ..] = crate::key::sort_specs::SPECS else { panic!("no SORT") };
         for (words, expected) in [
             ("SORT k BY w_*", true),
             ("SORT k get v_*->f ALPHA", true),

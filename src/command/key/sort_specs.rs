@@ -1,10 +1,10 @@
 //! Command specs of SORT and SORT_RO.
 
-use crate::command::spec::common_args::KEY;
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::KEY;
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use super::sort;
 
@@ -34,7 +34,7 @@ const ORDER: Arg =
 const ALPHA: Arg = Arg::pure_token("sorting", "ALPHA").optional();
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     Spec::new("sort", -2, ExecKind::Slot(sort::sort))
         .flags(&[Write, Denyoom, BuildsCollection, Movablekeys], SORT_CATEGORIES)
         .keys(&[

@@ -1,12 +1,12 @@
 //! Command specs of the generic key commands: deletion, expiry, renaming and iteration.
 
-use crate::command::key;
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, KEYS, PER_KEY};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::handler::{FanOutCommand, SessionCommand};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{CommandFn, ExecKind, ReplyMerge, Spec};
+use crate::key;
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, KEYS, PER_KEY};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::handler::{FanOutCommand, SessionCommand};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{CommandFn, ExecKind, ReplyMerge, Spec};
 
 use super::{dump, expiry, object};
 
@@ -109,7 +109,7 @@ const fn restore_spec(name: &'static str, since: &'static str, summary: &'static
 }
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     counting_spec("del", &[Write], key::del_part, DELETE_KEYS)
         .docs(CommandGroup::Generic, "1.0.0", PER_KEY, "Deletes keys")
         .args(&[KEYS]),

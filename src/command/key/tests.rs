@@ -2,15 +2,15 @@
 
 use proptest::prelude::*;
 
-use crate::base::time::UnixMs;
-use crate::command::spec::CommandFn;
-use crate::command::tests::model::{Model, invoke};
-use crate::command::{key, string};
-use crate::rdb::payload::append_footer;
-use crate::resp::reply::Protocol;
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::view::{KeyReader, KeyView, ValueKind};
+use crate::spec::CommandFn;
+use crate::tests::model::{Model, invoke};
+use crate::{key, string};
+use kvorum_base::time::UnixMs;
+use kvorum_rdb::payload::append_footer;
+use kvorum_resp::reply::Protocol;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Expire, Mutation};
+use kvorum_value::view::{KeyReader, KeyView, ValueKind};
 
 use super::dump;
 

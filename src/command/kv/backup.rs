@@ -1,10 +1,10 @@
 //! `KV.BACKUP`: its command specs.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::Flag::{Admin, Loading, NoMulti, Noscript, Stale};
-use crate::command::spec::handler::{BackupStep, Kv, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::Flag::{Admin, Loading, NoMulti, Noscript, Stale};
+use crate::spec::handler::{BackupStep, Kv, SessionCommand};
+use crate::spec::{ExecKind, Spec};
 
 const fn step_spec(name: &'static str, step: BackupStep, summary: &'static str) -> Spec {
     Spec::new(name, 2, ExecKind::Session(SessionCommand::Kv(Kv::Backup(step))))
@@ -14,33 +14,37 @@ const fn step_spec(name: &'static str, step: BackupStep, summary: &'static str) 
 }
 
 /// Spec of the container command.
-pub const SPEC: Spec = Spec::new("kv.backup", -2, ExecKind::Session(SessionCommand::Container))
-    .docs(CommandGroup::Kvorum, "0.2.0", BY_SUBCOMMAND, "Reads all keys for `kvorum backup`")
-    .subcommands(&[
-        step_spec(
-            "kv.backup|done",
-            BackupStep::Done,
-            "Records that this connection's backup is stored, for the metric of its age",
-        ),
-        Spec::new("kv.backup|help", 2, ExecKind::Session(SessionCommand::Help))
-            .flags(&[Loading, Stale], &[])
-            .docs(CommandGroup::Kvorum, "0.2.0", CONSTANT, "Lists these subcommands"),
-        step_spec(
-            "kv.backup|next",
-            BackupStep::Next,
-            "Returns a number of keys and a compressed block of them, or an empty array at the end",
-        ),
-        Spec {
-            arity: -2,
-            ..step_spec(
-                "kv.backup|start",
-                BackupStep::Start,
-                "Begins a backup of the cluster on this connection; sent by `kvorum backup`",
-            )
-        }
-        .args(&[Arg::oneof(
-            "tolerance",
-            &[Arg::pure_token("stale", "STALE"), Arg::pure_token("partial", "PARTIAL")],
+pub(crate) const SPEC: Spec = Spec::new(
+    "kv.backup",
+    -2,
+    ExecKind::Session(SessionCommand::Container),
+)
+.docs(CommandGroup::Kvorum, "0.2.0", BY_SUBCOMMAND, "Reads all keys for `kvorum backup`")
+.subcommands(&[
+    step_spec(
+        "kv.backup|done",
+        BackupStep::Done,
+        "Records that this connection's backup is stored, for the metric of its age",
+    ),
+    Spec::new("kv.backup|help", 2, ExecKind::Session(SessionCommand::Help))
+        .flags(&[Loading, Stale], &[])
+        .docs(CommandGroup::Kvorum, "0.2.0", CONSTANT, "Lists these subcommands"),
+    step_spec(
+        "kv.backup|next",
+        BackupStep::Next,
+        "Returns a number of keys and a compressed block of them, or an empty array at the end",
+    ),
+    Spec {
+        arity: -2,
+        ..step_spec(
+            "kv.backup|start",
+            BackupStep::Start,
+            "Begins a backup of the cluster on this connection; sent by `kvorum backup`",
         )
-        .optional()]),
-    ]);
+    }
+    .args(&[Arg::oneof(
+        "tolerance",
+        &[Arg::pure_token("stale", "STALE"), Arg::pure_token("partial", "PARTIAL")],
+    )
+    .optional()]),
+]);

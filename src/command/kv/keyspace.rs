@@ -2,16 +2,16 @@
 
 use std::fmt;
 
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::fsync::FsyncPolicy;
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{AdminCommand, SessionCommand};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::spec::{ExecKind, Spec};
-use crate::ring::contract::{ConsistencyLevel, Contract, ContractError};
-use crate::ring::layout::Layout;
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::Flag;
+use crate::spec::handler::{AdminCommand, SessionCommand};
+use crate::spec::parse::{is_keyword, parse_i64};
+use crate::spec::{ExecKind, Spec};
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_ring::contract::{ConsistencyLevel, Contract, ContractError};
+use kvorum_ring::layout::Layout;
 
 use Flag::{Admin, Loading, Noscript, Readonly, Stale};
 
@@ -34,79 +34,80 @@ const fn keyspace_spec(
 }
 
 /// Spec of the container command.
-pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCommand::Container))
-    .docs(
-        CommandGroup::Kvorum,
-        "0.1.0",
-        BY_SUBCOMMAND,
-        "Gives the keys of a prefix an N, R, W or layout of their own",
-    )
-    .subcommands(&[
-        keyspace_spec(
-            "kv.keyspace|alter",
-            5,
-            &[Readonly, Admin, Noscript, Stale],
-            "Sets a keyspace's home region or eviction policy; `inherit` follows the enclosing \
+pub(crate) const SPEC: Spec =
+    Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(
+            CommandGroup::Kvorum,
+            "0.1.0",
+            BY_SUBCOMMAND,
+            "Gives the keys of a prefix an N, R, W or layout of their own",
+        )
+        .subcommands(&[
+            keyspace_spec(
+                "kv.keyspace|alter",
+                5,
+                &[Readonly, Admin, Noscript, Stale],
+                "Sets a keyspace's home region or eviction policy; `inherit` follows the enclosing \
              keyspace's policy",
-        )
-        .args(&[PREFIX, Arg::oneof("setting", &[POLICY, HOME])]),
-        keyspace_spec(
-            "kv.keyspace|create",
-            -3,
-            &[Readonly, Admin, Noscript, Stale],
-            "Gives all keys with a prefix their own N, R and W; the longest matching prefix \
+            )
+            .args(&[PREFIX, Arg::oneof("setting", &[POLICY, HOME])]),
+            keyspace_spec(
+                "kv.keyspace|create",
+                -3,
+                &[Readonly, Admin, Noscript, Stale],
+                "Gives all keys with a prefix their own N, R and W; the longest matching prefix \
              applies",
-        )
-        .args(&[
-            PREFIX,
-            Arg::oneof(
-                "level",
-                &[
-                    Arg::pure_token("eventual", "EVENTUAL"),
-                    Arg::pure_token("quorum", "QUORUM"),
-                    Arg::pure_token("linear", "LINEAR"),
-                ],
             )
-            .token("LEVEL")
-            .optional(),
-            Arg::integer("n").token("N").optional(),
-            Arg::integer("r").token("R").optional(),
-            Arg::integer("w").token("W").optional(),
-            Arg::oneof(
-                "layout",
-                &[Arg::pure_token("spread", "SPREAD"), Arg::pure_token("together", "TOGETHER")],
-            )
-            .token("LAYOUT")
-            .optional(),
-            Arg::oneof(
-                "fsync",
-                &[Arg::pure_token("always", "ALWAYS"), Arg::pure_token("everysec", "EVERYSEC")],
-            )
-            .token("FSYNC")
-            .optional(),
-            POLICY.optional(),
-            HOME.optional(),
-            Arg::string("regions").token("REGIONS").optional(),
-        ]),
-        keyspace_spec(
-            "kv.keyspace|drop",
-            3,
-            &[Readonly, Admin, Noscript, Stale],
-            "Removes a keyspace; its keys are kept and use the enclosing keyspace's settings \
+            .args(&[
+                PREFIX,
+                Arg::oneof(
+                    "level",
+                    &[
+                        Arg::pure_token("eventual", "EVENTUAL"),
+                        Arg::pure_token("quorum", "QUORUM"),
+                        Arg::pure_token("linear", "LINEAR"),
+                    ],
+                )
+                .token("LEVEL")
+                .optional(),
+                Arg::integer("n").token("N").optional(),
+                Arg::integer("r").token("R").optional(),
+                Arg::integer("w").token("W").optional(),
+                Arg::oneof(
+                    "layout",
+                    &[Arg::pure_token("spread", "SPREAD"), Arg::pure_token("together", "TOGETHER")],
+                )
+                .token("LAYOUT")
+                .optional(),
+                Arg::oneof(
+                    "fsync",
+                    &[Arg::pure_token("always", "ALWAYS"), Arg::pure_token("everysec", "EVERYSEC")],
+                )
+                .token("FSYNC")
+                .optional(),
+                POLICY.optional(),
+                HOME.optional(),
+                Arg::string("regions").token("REGIONS").optional(),
+            ]),
+            keyspace_spec(
+                "kv.keyspace|drop",
+                3,
+                &[Readonly, Admin, Noscript, Stale],
+                "Removes a keyspace; its keys are kept and use the enclosing keyspace's settings \
              again",
-        )
-        .args(&[PREFIX]),
-        Spec::new("kv.keyspace|help", 2, ExecKind::Session(SessionCommand::Help))
-            .flags(&[Loading, Stale], &[])
-            .docs(CommandGroup::Kvorum, "0.1.0", CONSTANT, "Lists these subcommands"),
-        keyspace_spec(
-            "kv.keyspace|list",
-            2,
-            &[Readonly, Noscript, Stale],
-            "Lists each keyspace's N, R and W, the default keyspace first, and whether its \
+            )
+            .args(&[PREFIX]),
+            Spec::new("kv.keyspace|help", 2, ExecKind::Session(SessionCommand::Help))
+                .flags(&[Loading, Stale], &[])
+                .docs(CommandGroup::Kvorum, "0.1.0", CONSTANT, "Lists these subcommands"),
+            keyspace_spec(
+                "kv.keyspace|list",
+                2,
+                &[Readonly, Noscript, Stale],
+                "Lists each keyspace's N, R and W, the default keyspace first, and whether its \
              guarantee is in effect yet",
-        ),
-    ]);
+            ),
+        ]);
 
 /// Why the options of `KV.KEYSPACE CREATE` are invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]

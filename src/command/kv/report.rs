@@ -1,11 +1,11 @@
 //! `KV.REPORT`, `KV.DIAGNOSE` and `KV.RING`: their command specs.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, PER_NODE};
-use crate::command::spec::docs::CommandGroup;
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::handler::{Kv, Report, SessionCommand};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, PER_NODE};
+use crate::spec::docs::CommandGroup;
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::handler::{Kv, Report, SessionCommand};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{Admin, Loading, NoMulti, Noscript, Readonly, Stale};
 
@@ -29,63 +29,67 @@ const fn recent_spec(name: &'static str, report: Report, summary: &'static str) 
 }
 
 /// Spec of the container command.
-pub const SPEC: Spec = Spec::new("kv.report", -2, ExecKind::Session(SessionCommand::Container))
-    .docs(CommandGroup::Kvorum, "0.1.0", BY_SUBCOMMAND, "Collects a report from every member")
-    .subcommands(&[
-        report_spec(
-            "kv.report|bigkeys",
-            Report::BigKeys,
-            "O(N) in the number of keys",
-            "Lists the largest keys that each member coordinates; walks all keys",
-        ),
-        recent_spec(
-            "kv.report|events",
-            Report::Events,
-            "Lists the latest failures, joins and elections that each member has seen",
-        ),
-        Spec::new("kv.report|help", 2, ExecKind::Session(SessionCommand::Help))
-            .flags(&[Loading, Stale], &[])
-            .docs(CommandGroup::Kvorum, "0.1.0", CONSTANT, "Lists these subcommands"),
-        recent_spec(
-            "kv.report|history",
-            Report::History,
-            "Shows each member's main counters over the last ten minutes",
-        ),
-        report_spec(
-            "kv.report|hotkeys",
-            Report::HotKeys,
+pub(crate) const SPEC: Spec = Spec::new(
+    "kv.report",
+    -2,
+    ExecKind::Session(SessionCommand::Container),
+)
+.docs(CommandGroup::Kvorum, "0.1.0", BY_SUBCOMMAND, "Collects a report from every member")
+.subcommands(&[
+    report_spec(
+        "kv.report|bigkeys",
+        Report::BigKeys,
+        "O(N) in the number of keys",
+        "Lists the largest keys that each member coordinates; walks all keys",
+    ),
+    recent_spec(
+        "kv.report|events",
+        Report::Events,
+        "Lists the latest failures, joins and elections that each member has seen",
+    ),
+    Spec::new("kv.report|help", 2, ExecKind::Session(SessionCommand::Help))
+        .flags(&[Loading, Stale], &[])
+        .docs(CommandGroup::Kvorum, "0.1.0", CONSTANT, "Lists these subcommands"),
+    recent_spec(
+        "kv.report|history",
+        Report::History,
+        "Shows each member's main counters over the last ten minutes",
+    ),
+    report_spec(
+        "kv.report|hotkeys",
+        Report::HotKeys,
+        PER_NODE,
+        "Samples requests for a second, and lists the keys that each member's clients use most",
+    ),
+    Spec {
+        arity: 3,
+        ..report_spec(
+            "kv.report|key",
+            Report::Key,
             PER_NODE,
-            "Samples requests for a second, and lists the keys that each member's clients use most",
-        ),
-        Spec {
-            arity: 3,
-            ..report_spec(
-                "kv.report|key",
-                Report::Key,
-                PER_NODE,
-                "Shows each replica's version vector of a key, and the writes of its siblings",
-            )
-        }
-        .flags(&[Readonly, Noscript, NoMulti], &[AclCategory::Keyspace])
-        .keys(&[KeySpec::at(2, &[Access::Ro, Access::Exposed])])
-        .args(&[KEY]),
-        report_spec(
-            "kv.report|slowlog",
-            Report::Slowlog,
-            PER_NODE,
-            "Shows the newest entries of each member's slow log",
-        ),
-        report_spec(
-            "kv.report|stats",
-            Report::Stats,
-            PER_NODE,
-            "Shows each member's metrics and readiness",
+            "Shows each replica's version vector of a key, and the writes of its siblings",
         )
-        .flags(&[Noscript, NoMulti, Loading, Stale], &[AclCategory::Dangerous]),
-    ]);
+    }
+    .flags(&[Readonly, Noscript, NoMulti], &[AclCategory::Keyspace])
+    .keys(&[KeySpec::at(2, &[Access::Ro, Access::Exposed])])
+    .args(&[KEY]),
+    report_spec(
+        "kv.report|slowlog",
+        Report::Slowlog,
+        PER_NODE,
+        "Shows the newest entries of each member's slow log",
+    ),
+    report_spec(
+        "kv.report|stats",
+        Report::Stats,
+        PER_NODE,
+        "Shows each member's metrics and readiness",
+    )
+    .flags(&[Noscript, NoMulti, Loading, Stale], &[AclCategory::Dangerous]),
+]);
 
 /// Spec of KV.DIAGNOSE.
-pub const DIAGNOSE_SPEC: Spec =
+pub(crate) const DIAGNOSE_SPEC: Spec =
     Spec::new("kv.diagnose", 1, ExecKind::Session(SessionCommand::Kv(Kv::Diagnose)))
         .flags(&[Noscript, NoMulti, Loading, Stale], &[AclCategory::Connection])
         .tips(&["nondeterministic_output"])
@@ -97,7 +101,7 @@ pub const DIAGNOSE_SPEC: Spec =
         );
 
 /// Spec of KV.RING.
-pub const RING_SPEC: Spec =
+pub(crate) const RING_SPEC: Spec =
     Spec::new("kv.ring", 1, ExecKind::Session(SessionCommand::Kv(Kv::Ring)))
         .flags(&[Noscript, NoMulti, Loading, Stale], &[AclCategory::Connection])
         .tips(&["nondeterministic_output"])

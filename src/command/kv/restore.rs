@@ -11,7 +11,7 @@
 //!  KV.RESTORE     {R: 5}      {R: 9}      the second covers the first, which is removed
 //! ```
 //!
-//! So these commands write as [one actor](crate::base::id::Actor::RESTORE) on all nodes. A version
+//! So these commands write as [one actor](kvorum_base::id::Actor::RESTORE) on all nodes. A version
 //! vector claims all earlier writes of its actor, seen or not. The second copy therefore removes
 //! the first by the ordinary merge, wherever and whenever that arrives: from a log, a hint, a
 //! stream or another region. It also removes every part of an earlier attempt, even of another
@@ -29,22 +29,22 @@
 
 use std::borrow::Cow;
 
-use crate::base::time::UnixMs;
-use crate::causality::context::CausalContext;
-use crate::command::key::dump::{DumpValue, RESTORE, decode_payload};
-use crate::command::spec::common_args::KEY;
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, NO_EVENTS};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::spec::{CommandContext, ExecKind, Spec};
-use crate::value::element::Element;
-use crate::value::mutation::{ContextWrite, Edit, Expire, Mutation, NewCollection};
-use crate::value::stream::StreamView;
-use crate::value::stream::edits::StreamEdits;
-use crate::value::view::{KeyView, ValueKind};
+use crate::key::dump::{DumpValue, RESTORE, decode_payload};
+use crate::spec::common_args::KEY;
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, NO_EVENTS};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::parse::{is_keyword, parse_i64};
+use crate::spec::{CommandContext, ExecKind, Spec};
+use kvorum_base::time::UnixMs;
+use kvorum_causality::context::CausalContext;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{ContextWrite, Edit, Expire, Mutation, NewCollection};
+use kvorum_value::stream::StreamView;
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::view::{KeyView, ValueKind};
 
 use super::siblings::check_level;
 
@@ -64,7 +64,7 @@ const BEFORE: Arg = Arg::unix_time("unix-time-milliseconds").token("BEFORE").opt
 const CONDITIONS: &[Arg] = &[Arg::pure_token("nx", "NX"), Arg::pure_token("nxeq", "NXEQ")];
 
 /// Spec of KV.RESTORE.
-pub const SPEC: Spec = Spec::new("kv.restore", -3, ExecKind::Slot(restore))
+pub(crate) const SPEC: Spec = Spec::new("kv.restore", -3, ExecKind::Slot(restore))
     .flags(&[Write, Denyoom, Noscript, NoMulti, BuildsCollection, Restores], CATEGORIES)
     .keys(KEYS)
     .docs(
@@ -77,7 +77,7 @@ pub const SPEC: Spec = Spec::new("kv.restore", -3, ExecKind::Slot(restore))
     .args(&[KEY, VALUE, RAW, PXAT, BEFORE, Arg::oneof("condition", CONDITIONS).optional()]);
 
 /// Spec of KV.RESTOREPART.
-pub const PART_SPEC: Spec = Spec::new("kv.restorepart", -4, ExecKind::Slot(restore_part))
+pub(crate) const PART_SPEC: Spec = Spec::new("kv.restorepart", -4, ExecKind::Slot(restore_part))
     .flags(&[Write, Denyoom, Noscript, NoMulti, Restores], CATEGORIES)
     .keys(KEYS)
     .docs(

@@ -19,19 +19,19 @@
 
 use std::borrow::Cow;
 
-use crate::causality::context::{CausalContext, CausalRelation};
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, NO_EVENTS};
-use crate::command::spec::parse::is_keyword;
-use crate::command::stream::entry_reply::reply_all_entries;
-use crate::command::string::{Options, OptionsDialect, set_events};
-use crate::resp::reply::Reply;
-use crate::value::collection_view::CollectionView;
-use crate::value::context_token::TokenSigner;
-use crate::value::mutation::{ContextWrite, Mutation};
-use crate::value::stream::StreamView;
-use crate::value::view::ValueKind;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, NO_EVENTS};
+use crate::spec::parse::is_keyword;
+use crate::stream::entry_reply::reply_all_entries;
+use crate::string::{Options, OptionsDialect, set_events};
+use kvorum_causality::context::{CausalContext, CausalRelation};
+use kvorum_resp::reply::Reply;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::context_token::TokenSigner;
+use kvorum_value::mutation::{ContextWrite, Mutation};
+use kvorum_value::stream::StreamView;
+use kvorum_value::view::ValueKind;
 
 /// `KV.GET key`: the siblings, their types, the version vector and a context token. Siblings are
 /// grouped by type with the visible type last; strings come oldest first, and GET returns the last
@@ -170,17 +170,17 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    use crate::base::hash::HashSeed;
-    use crate::base::id::{Actor, Boot, NodeId};
-    use crate::base::limits::SIBLINGS_MAX;
-    use crate::base::time::{Dot, UnixMs};
-    use crate::command::spec::CommandFn;
-    use crate::command::tests::model::invoke;
-    use crate::resp::reply::Protocol;
-    use crate::value::apply::ApplyError;
-    use crate::value::entry::Entry;
-    use crate::value::mutation::Edit;
-    use crate::value::view::{KeyReader, KeyView};
+    use crate::spec::CommandFn;
+    use crate::tests::model::invoke;
+    use kvorum_base::hash::HashSeed;
+    use kvorum_base::id::{Actor, Boot, NodeId};
+    use kvorum_base::limits::SIBLINGS_MAX;
+    use kvorum_base::time::{Dot, UnixMs};
+    use kvorum_resp::reply::Protocol;
+    use kvorum_value::apply::ApplyError;
+    use kvorum_value::entry::Entry;
+    use kvorum_value::mutation::Edit;
+    use kvorum_value::view::{KeyReader, KeyView};
 
     use super::*;
 
@@ -214,11 +214,11 @@ mod tests {
             "KV.SET" => set,
             "KV.DEL" => del,
             "KV.CLOCK" => clock,
-            "GET" => crate::command::string::get,
-            "SET" => crate::command::string::set,
-            "DEL" => crate::command::key::del_part,
-            name => match crate::command::table::lookup(name.as_bytes()).map(|spec| spec.run) {
-                Some(crate::command::spec::ExecKind::Slot(handler)) => handler,
+            "GET" => crate::string::get,
+            "SET" => crate::string::set,
+            "DEL" => crate::key::del_part,
+            name => match crate::table::lookup(name.as_bytes()).map(|spec| spec.run) {
+                Some(crate::spec::ExecKind::Slot(handler)) => handler,
                 _ => panic!("no {name}"),
             },
         }
@@ -258,7 +258,7 @@ mod tests {
 
         fn values(&self, key: &str) -> Vec<String> {
             let Some(entry) = self.keys.get(key.as_bytes()) else { return vec![] };
-            let text = |body: crate::value::view::ViewValue<'_>| {
+            let text = |body: kvorum_value::view::ViewValue<'_>| {
                 String::from_utf8(body.string().into_owned()).expect("text")
             };
             entry.values(self.now).into_iter().map(text).collect()

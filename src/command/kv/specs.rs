@@ -1,11 +1,11 @@
 //! Command specs of the `KV.*` commands.
 
-use crate::command::spec::common_args::{CONSTANT, KEY, PER_NODE};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::handler::{AdminCommand, Kv, SessionCommand};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{CONSTANT, KEY, PER_NODE};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::handler::{AdminCommand, Kv, SessionCommand};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use super::{keyspace, linear, report, restore, siblings};
 
@@ -30,7 +30,7 @@ const SET_EXPIRATION: &[Arg] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     Spec::new("kv.clock", 2, ExecKind::Slot(siblings::clock))
         .flags(&[Readonly], &[AclCategory::String])
         .keys(READ_KEY)
@@ -95,7 +95,7 @@ pub const SPECS: &[Spec] = &[
         .args(&[KEY]),
     Spec::new("kv.set", -3, ExecKind::Slot(siblings::set))
         .flags(&[Write, Denyoom, Blind], &[AclCategory::String])
-        .blind_unless(crate::command::spec::common_args::set_reads_old_value)
+        .blind_unless(crate::spec::common_args::set_reads_old_value)
         .keys(&[KeySpec::at(1, &[Access::Rw, Access::Exposed, Access::Update])])
         .docs(
             CommandGroup::Kvorum,

@@ -1,12 +1,12 @@
 //! Blocking list commands: BLPOP, BRPOP, BLMOVE, BRPOPLPUSH and BLMPOP.
 //!
 //! Each handler makes one non-blocking attempt and replies null if there is no element. The node
-//! then blocks the request ([`crate::command::args::blocking`]) and runs it again when one of its
+//! then blocks the request ([`crate::args::blocking`]) and runs it again when one of its
 //! keys changes.
 
-use crate::command::args::blocking::parse_timeout;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::args::blocking::parse_timeout;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
 
 use super::{ListEnd, LmpopArgs, move_element, pop_with_key};
 
@@ -23,17 +23,17 @@ fn pop<'a>(call: &mut CommandContext<'a, '_>, end: ListEnd) -> Result<(), Comman
 }
 
 /// `BLPOP key [key …] timeout`.
-pub fn blpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn blpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop(call, ListEnd::Left));
 }
 
 /// `BRPOP key [key …] timeout`.
-pub fn brpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn brpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop(call, ListEnd::Right));
 }
 
 /// `BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout`.
-pub fn blmove(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn blmove(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (from, to) = (ListEnd::parse(call.args[3])?, ListEnd::parse(call.args[4])?);
         parse_timeout(call.args[5], call.now)?;
@@ -45,7 +45,7 @@ pub fn blmove(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `BRPOPLPUSH source destination timeout`.
-pub fn brpoplpush(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn brpoplpush(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         parse_timeout(call.args[3], call.now)?;
         if !move_element(call, ListEnd::Right, ListEnd::Left)? {
@@ -56,7 +56,7 @@ pub fn brpoplpush(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `BLMPOP timeout numkeys key [key …] LEFT|RIGHT [COUNT count]`.
-pub fn blmpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn blmpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let lmpop_args = LmpopArgs::parse(&call.args[2..])?;
         parse_timeout(call.args[1], call.now)?;

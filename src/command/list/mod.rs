@@ -12,11 +12,12 @@ mod tests;
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::base::events::EventClass;
-use crate::ring::database::name_of;
-use crate::value::collection_view::CollectionView;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::view::{KeyView, ValueKind};
+use kvorum_base::events::EventClass;
+use kvorum_base::unlikely;
+use kvorum_ring::database::name_of;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::view::{KeyView, ValueKind};
 
 use super::spec::CommandContext;
 use super::spec::error::{CommandError, reply_or_error};
@@ -164,7 +165,7 @@ fn push<'a>(
 }
 
 /// `LPUSH key element [element …]`.
-pub fn lpush(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lpush(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| push(call, ListEnd::Left, false));
 }
 
@@ -174,12 +175,12 @@ pub fn rpush(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `LPUSHX key element [element …]`.
-pub fn lpushx(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lpushx(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| push(call, ListEnd::Left, true));
 }
 
 /// `RPUSHX key element [element …]`.
-pub fn rpushx(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn rpushx(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| push(call, ListEnd::Right, true));
 }
 
@@ -272,19 +273,19 @@ fn pop_counted<'a>(
 }
 
 /// `LPOP key [count]`.
-pub fn lpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop(call, ListEnd::Left, "lpop"));
 }
 
 /// `RPOP key [count]`.
-pub fn rpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn rpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop(call, ListEnd::Right, "rpop"));
 }
 
 // LLEN, LRANGE, LINDEX
 
 /// `LLEN key`.
-pub fn llen(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn llen(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let len = len_of(call, call.args[1])?;
         call.reply.integer(len as i64);
@@ -309,7 +310,7 @@ pub fn lrange(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `LINDEX key index`.
-pub fn lindex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lindex(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let Some(list) = elements(view.as_ref())? else {
@@ -328,7 +329,7 @@ pub fn lindex(call: &mut CommandContext<'_, '_>) {
 // LSET, LINSERT, LREM, LTRIM
 
 /// `LSET key index element`.
-pub fn lset(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lset(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[3]);
         let view = call.views.view(key);
@@ -343,7 +344,7 @@ pub fn lset(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `LINSERT key BEFORE|AFTER pivot element`: uses the first occurrence of the pivot.
-pub fn linsert(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn linsert(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let [_, key, side, pivot, value] = *call.args else { unreachable!("arity") };
         let after = match side {
@@ -370,7 +371,7 @@ pub fn linsert(call: &mut CommandContext<'_, '_>) {
 
 /// `LREM key count element`: removes the first `count` matches, the last ones if `count` is
 /// negative, or all if it is 0.
-pub fn lrem(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lrem(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[3]);
         let count = parse_negatable(call.args[2])?;
@@ -408,7 +409,7 @@ fn removals<'a>(indices: &[usize]) -> Vec<Edit<'a>> {
 }
 
 /// `LTRIM key start stop`.
-pub fn ltrim(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn ltrim(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let (start, stop) = (parse_i64(call.args[2])?, parse_i64(call.args[3])?);
@@ -516,7 +517,7 @@ impl LposOptions {
 }
 
 /// `LPOS key element [RANK rank] [COUNT num-matches] [MAXLEN len]`.
-pub fn lpos(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lpos(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[2]);
         let search = LposOptions::parse(&call.args[3..])?;
@@ -572,7 +573,7 @@ pub(super) fn move_element<'a>(
 }
 
 /// `LMOVE source destination LEFT|RIGHT LEFT|RIGHT`.
-pub fn lmove(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lmove(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (from, to) = (ListEnd::parse(call.args[3])?, ListEnd::parse(call.args[4])?);
         if !move_element(call, from, to)? {
@@ -583,7 +584,7 @@ pub fn lmove(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `RPOPLPUSH source destination`.
-pub fn rpoplpush(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn rpoplpush(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         if !move_element(call, ListEnd::Right, ListEnd::Left)? {
             call.reply.null();
@@ -645,7 +646,7 @@ fn parse_positive(text: &[u8]) -> Option<usize> {
 }
 
 /// `LMPOP numkeys key [key …] LEFT|RIGHT [COUNT count]`.
-pub fn lmpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lmpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         if !LmpopArgs::parse(&call.args[1..])?.pop_many(call)? {
             call.reply.null_array();

@@ -1,11 +1,11 @@
 //! Command specs of the list commands.
 
-use crate::command::list;
-use crate::command::spec::common_args::{CONSTANT, KEY, KEYS, PER_NAMED};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::list;
+use crate::spec::common_args::{CONSTANT, KEY, KEYS, PER_NAMED};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use super::blocking;
 
@@ -48,7 +48,7 @@ const KEY_AND_COUNT: &[Arg] = &[KEY, Arg::integer("count").since("6.2.0").option
 const SPAN: &[Arg] = &[KEY, Arg::integer("start"), Arg::integer("stop")];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     list_spec("lpush", -3, &[Write, Denyoom, Fast, Blind], ExecKind::Slot(list::lpush))
         .keys(PUSH)
         .docs(

@@ -3,12 +3,12 @@
 
 use std::borrow::Cow;
 
-use crate::command::spec::ExecKind;
-use crate::command::table;
-use crate::command::tests::model::{Model, invoke, run, split_args};
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::view::ValueKind;
+use crate::spec::ExecKind;
+use crate::table;
+use crate::tests::model::{Model, invoke, run, split_args};
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::view::ValueKind;
 
 /// Creates the lists `l` = a b c b, `m` = x and `{l}ids` = 2 1.
 fn populated_model() -> Model {

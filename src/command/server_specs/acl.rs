@@ -1,10 +1,10 @@
 //! Command specs of ACL.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_COMMAND};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Acl, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_COMMAND};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::Flag;
+use crate::spec::handler::{Acl, SessionCommand};
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{Admin, Loading, NoMulti, Noscript, Stale};
 
@@ -133,6 +133,7 @@ const ACL: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[Spec::new("acl", -2, ExecKind::Session(SessionCommand::Container))
-    .docs(CommandGroup::Server, "6.0.0", BY_SUBCOMMAND, "Manages users and their permissions")
-    .subcommands(ACL)];
+pub(crate) const SPECS: &[Spec] =
+    &[Spec::new("acl", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(CommandGroup::Server, "6.0.0", BY_SUBCOMMAND, "Manages users and their permissions")
+        .subcommands(ACL)];

@@ -2,11 +2,11 @@
 //!
 //! Only read-only subcommands exist. The topology is changed through `KV.CLUSTER`.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Cluster, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::Flag;
+use crate::spec::handler::{Cluster, SessionCommand};
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{Admin, Loading, Stale};
 
@@ -167,7 +167,7 @@ const CLUSTER: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] =
+pub(crate) const SPECS: &[Spec] =
     &[Spec::new("cluster", -2, ExecKind::Session(SessionCommand::Container))
         .docs(
             CommandGroup::Cluster,

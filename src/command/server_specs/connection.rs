@@ -1,10 +1,10 @@
 //! Command specs of the connection commands: handshake, authentication and CLIENT.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_CLIENT};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{AclCategory, Flag};
-use crate::command::spec::handler::{Client, Cluster, Connection, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_CLIENT};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{AclCategory, Flag};
+use crate::spec::handler::{Client, Cluster, Connection, SessionCommand};
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{Admin, AllowBusy, Blocking, Fast, Loading, NoAuth, NoMulti, Noscript, Stale};
 
@@ -265,7 +265,7 @@ const CLIENT: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     connection_spec(
         "auth",
         -2,

@@ -1,12 +1,12 @@
 //! Command specs of the diagnostic commands: MONITOR, SLOWLOG, LATENCY, MEMORY and MODULE.
 
-use crate::command::key::object;
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, PER_COMMAND};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, Flag};
-use crate::command::spec::handler::{Info, Latency, Memory, SessionCommand, Slowlog};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::key::object;
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, PER_COMMAND};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, Flag};
+use crate::spec::handler::{Info, Latency, Memory, SessionCommand, Slowlog};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use Access::Ro;
 use Flag::{Admin, Loading, NoTouch, Noscript, Readonly, Stale};
@@ -87,7 +87,7 @@ const MEMORY: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     Spec::new("memory", -2, ExecKind::Session(SessionCommand::Container))
         .docs(CommandGroup::Server, "4.0.0", BY_SUBCOMMAND, "Inspects memory use")
         .subcommands(MEMORY),

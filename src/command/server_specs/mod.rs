@@ -1,9 +1,9 @@
 //! Specs of the commands that the server layer handles itself. Their handlers are in the server.
 
-pub mod acl;
-pub mod cluster;
-pub mod connection;
-pub mod diagnostics;
-pub mod pubsub;
-pub mod sentinel;
-pub mod server;
+pub(crate) mod acl;
+pub(crate) mod cluster;
+pub(crate) mod connection;
+pub(crate) mod diagnostics;
+pub(crate) mod pubsub;
+pub(crate) mod sentinel;
+pub(crate) mod server;

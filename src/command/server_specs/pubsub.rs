@@ -1,11 +1,11 @@
 //! Command specs of pub/sub: subscribing, publishing and introspection.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, Flag};
-use crate::command::spec::handler::{Pubsub as PubsubCommand, SessionCommand};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, Flag};
+use crate::spec::handler::{Pubsub as PubsubCommand, SessionCommand};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{Fast, Loading, MayReplicate, Noscript, Pubsub, Stale};
 
@@ -95,7 +95,7 @@ const PUBSUB: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     pubsub_spec(
         "psubscribe",
         -2,

@@ -2,11 +2,11 @@
 //!
 //! Only read-only subcommands exist: there is nothing to configure, and failover needs no Sentinel.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Sentinel, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::Flag;
+use crate::spec::handler::{Sentinel, SessionCommand};
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{Admin, Loading, Stale};
 
@@ -54,7 +54,7 @@ const SENTINEL: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] =
+pub(crate) const SPECS: &[Spec] =
     &[Spec::new("sentinel", -2, ExecKind::Session(SessionCommand::Container))
         .docs(
             CommandGroup::Sentinel,

@@ -1,11 +1,11 @@
 //! Command specs of the node-level commands: COMMAND, CONFIG, INFO, ROLE, TIME, SHUTDOWN and the
 //! persistence commands.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_COMMAND};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{AclCategory, Flag};
-use crate::command::spec::handler::{Config, Info, Introspect, PersistenceCommand, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_COMMAND};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{AclCategory, Flag};
+use crate::spec::handler::{Config, Info, Introspect, PersistenceCommand, SessionCommand};
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{Admin, AllowBusy, Fast, Loading, NoAsyncLoading, NoMulti, Noscript, Stale};
 
@@ -123,7 +123,7 @@ const CONFIG: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     introspect_spec("command", -1, SessionCommand::Introspect(Introspect::All))
         .tips(ANY_ORDER)
         .docs(CommandGroup::Server, "2.8.13", PER_COMMAND, "Describes all commands to clients")

@@ -5,16 +5,16 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use crate::base::events::EventClass;
-use crate::command::args::collection::{elements, split_numkeys};
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::mutation::Mutation;
-use crate::value::view::{KeyView, ValueKind, WrongType};
+use crate::args::collection::{elements, split_numkeys};
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::events::EventClass;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::view::{KeyView, ValueKind, WrongType};
 
 const SINTERSTORE: KeyEvents = &[KeyEvent::new(EventClass::Set, "sinterstore")];
 const SUNIONSTORE: KeyEvents = &[KeyEvent::new(EventClass::Set, "sunionstore")];
@@ -75,7 +75,7 @@ fn difference<'s>(sets: &'s SetOperands<'_, '_>) -> Box<dyn Iterator<Item = Cow<
 }
 
 /// Reads `keys` in order, up to the first that is of none of these `kinds`.
-pub(in crate::command) fn views_of<'a, 'r>(
+pub(crate) fn views_of<'a, 'r>(
     call: &mut CommandContext<'a, 'r>,
     keys: &[&'a [u8]],
     kinds: &[ValueKind],
@@ -115,39 +115,37 @@ fn store_result(call: &mut CommandContext<'_, '_>, operation: SetOperation, even
 }
 
 /// `SINTER key [key …]`.
-pub fn sinter(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sinter(call: &mut CommandContext<'_, '_>) {
     reply_result(call, intersection);
 }
 
 /// `SUNION key [key …]`.
-pub fn sunion(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sunion(call: &mut CommandContext<'_, '_>) {
     reply_result(call, union);
 }
 
 /// `SDIFF key [key …]`.
-pub fn sdiff(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sdiff(call: &mut CommandContext<'_, '_>) {
     reply_result(call, difference);
 }
 
 /// `SINTERSTORE destination key [key …]`.
-pub fn sinterstore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sinterstore(call: &mut CommandContext<'_, '_>) {
     store_result(call, intersection, SINTERSTORE);
 }
 
 /// `SUNIONSTORE destination key [key …]`.
-pub fn sunionstore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sunionstore(call: &mut CommandContext<'_, '_>) {
     store_result(call, union, SUNIONSTORE);
 }
 
 /// `SDIFFSTORE destination key [key …]`.
-pub fn sdiffstore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sdiffstore(call: &mut CommandContext<'_, '_>) {
     store_result(call, difference, SDIFFSTORE);
 }
 
 /// Parses LIMIT. The last occurrence wins, and 0 means no limit.
-pub(in crate::command) fn parse_limit<'a>(
-    mut words: &[&'a [u8]],
-) -> Result<usize, CommandError<'a>> {
+pub(crate) fn parse_limit<'a>(mut words: &[&'a [u8]]) -> Result<usize, CommandError<'a>> {
     let mut limit = 0;
     while let [word, number, rest @ ..] = words
         && is_keyword(word, "LIMIT")
@@ -165,7 +163,7 @@ pub(in crate::command) fn parse_limit<'a>(
 }
 
 /// `SINTERCARD numkeys key [key …] [LIMIT limit]`.
-pub fn sintercard(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sintercard(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (keys, words) = split_numkeys(&call.args[1..])?;
         let limit = parse_limit(words)?;

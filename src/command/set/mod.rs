@@ -5,16 +5,16 @@
 //! survives a concurrent removal. If this node is the key's only replica, no removal can be
 //! concurrent and the write is skipped.
 
-pub mod algebra;
+pub(crate) mod algebra;
 pub mod specs;
 
 #[cfg(test)]
 mod tests;
 
-use crate::base::events::EventClass;
-use crate::base::rng::SplitMix64;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::view::ValueKind;
+use kvorum_base::events::EventClass;
+use kvorum_base::rng::SplitMix64;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::view::ValueKind;
 
 use super::args::collection::{
     count_absent, distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len,
@@ -56,22 +56,22 @@ fn add_all<'a>(members: &[&'a [u8]]) -> Mutation<'a> {
 }
 
 /// `SREM key member [member …]`.
-pub fn srem(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn srem(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| remove_named(call, ValueKind::Set, SREM));
 }
 
 /// `SCARD key`.
-pub fn scard(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn scard(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| reply_len(call, ValueKind::Set));
 }
 
 /// `SISMEMBER key member`.
-pub fn sismember(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn sismember(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| reply_contains(call, ValueKind::Set));
 }
 
 /// `SMISMEMBER key member [member …]`.
-pub fn smismember(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn smismember(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let members = elements(view.as_ref(), ValueKind::Set)?;
@@ -95,7 +95,7 @@ pub fn smembers(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `SMOVE source destination member`: replies 1 if the member was in the source.
-pub fn smove(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn smove(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (from, to, member) = (call.args[1], call.args[2], call.args[3]);
         let Some(source) = call.views.view(from) else {
@@ -127,7 +127,7 @@ pub fn smove(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `SPOP key [count]`.
-pub fn spop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn spop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| match call.args[2..] {
         [] => pop_one(call),
         [number] => pop_many(call, number),
@@ -176,7 +176,7 @@ fn pop_many<'a>(call: &mut CommandContext<'a, '_>, number: &[u8]) -> Result<(), 
 }
 
 /// `SRANDMEMBER key [count]`.
-pub fn srandmember(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn srandmember(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let count = match call.args[2..] {
             [] => None,

@@ -1,14 +1,14 @@
 //! Command specs of the set commands.
 
-use crate::command::args::element_scan;
-use crate::command::set;
-use crate::command::spec::common_args::{
+use crate::args::element_scan;
+use crate::set;
+use crate::spec::common_args::{
     CONSTANT, KEY, KEYS, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS,
 };
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{CommandFn, ExecKind, Spec};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{CommandFn, ExecKind, Spec};
 
 use super::algebra;
 
@@ -60,7 +60,7 @@ const STORE_ARGS: &[Arg] = &[Arg::key("destination", 0), Arg::key("key", 1).mult
 const SOURCE_KEYS: KeySpec = KeySpec::from(2, 1, &[Ro, Exposed]);
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     set_spec("sadd", -3, &[Write, Denyoom, Fast, Blind], set::sadd)
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
         .docs(

@@ -5,13 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use crate::command::tests::model::{
-    Model, handler_for, invoke, invoke_with_random, run, split_args,
-};
-use crate::resp::reply::Protocol;
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::view::ValueKind;
+use crate::tests::model::{Model, handler_for, invoke, invoke_with_random, run, split_args};
+use kvorum_resp::reply::Protocol;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::view::ValueKind;
 
 /// `p` = {a, b}, `q` = {b, c}, `o` = {z}, and the string `s`.
 fn populated_model() -> Model {

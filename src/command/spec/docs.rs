@@ -194,12 +194,12 @@ impl Arg {
     }
 
     /// A keyword without a value.
-    pub const fn pure_token(name: &'static str, token: &'static str) -> Arg {
+    pub(crate) const fn pure_token(name: &'static str, token: &'static str) -> Arg {
         Arg::new(name, ArgKind::PureToken).token(token)
     }
 
     /// One of `args`.
-    pub const fn oneof(name: &'static str, args: &'static [Arg]) -> Arg {
+    pub(crate) const fn oneof(name: &'static str, args: &'static [Arg]) -> Arg {
         Arg { args, ..Arg::new(name, ArgKind::Oneof) }
     }
 
@@ -231,13 +231,13 @@ impl Arg {
 
     /// Marks the argument as repeatable.
     #[must_use]
-    pub const fn multiple(mut self) -> Arg {
+    pub(crate) const fn multiple(mut self) -> Arg {
         self.multiple = true;
         self
     }
 
     /// Whether the argument is shown by its name.
-    pub const fn is_displayed(&self) -> bool {
+    pub(crate) const fn is_displayed(&self) -> bool {
         !matches!(self.kind, ArgKind::Oneof | ArgKind::Block)
     }
 

@@ -4,10 +4,10 @@
 //! is the one place where such an error becomes a reply, and it asserts that the failed command
 //! wrote no reply and requested no mutation. The texts are Redis's, because clients match on them.
 
-use crate::base::branch_hint::cold_path;
-use crate::base::wire::WireWrite;
-use crate::value::context_token::TokenError;
-use crate::value::view::WrongType;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::wire::WireWrite;
+use kvorum_value::context_token::TokenError;
+use kvorum_value::view::WrongType;
 
 use super::CommandContext;
 
@@ -322,7 +322,7 @@ fn concat(pieces: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Runs the body of a command and writes the error reply if it fails.
-pub fn reply_or_error<'a, 'r>(
+pub(crate) fn reply_or_error<'a, 'r>(
     call: &mut CommandContext<'a, 'r>,
     body: impl FnOnce(&mut CommandContext<'a, 'r>) -> Result<(), CommandError<'a>>,
 ) {
@@ -339,7 +339,7 @@ pub fn reply_or_error<'a, 'r>(
 }
 
 /// Maximum number of bytes quoted from a name, and from all arguments together.
-pub const QUOTED_SIZE_MAX: usize = 128;
+pub(crate) const QUOTED_SIZE_MAX: usize = 128;
 
 /// The error for a subcommand whose arguments are invalid in a way that its arity cannot express.
 pub fn subcommand_syntax_error(args: &[&[u8]], container: &str) -> Vec<u8> {

@@ -4,8 +4,8 @@
 //! listed, because the executor detects them: that a key was created, and that a collection was
 //! deleted with its last element.
 
-use crate::base::events::EventClass;
-use crate::value::mutation::Mutation;
+use kvorum_base::events::EventClass;
+use kvorum_value::mutation::Mutation;
 
 /// One keyspace event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ impl KeyEvent {
     }
 
     /// An event of the generic class, which applies to keys of any type.
-    pub const fn generic(name: &'static str) -> KeyEvent {
+    pub(crate) const fn generic(name: &'static str) -> KeyEvent {
         KeyEvent::new(EventClass::Generic, name)
     }
 
@@ -50,13 +50,13 @@ pub const NO_EVENTS: KeyEvents = &[];
 pub const DEL: KeyEvents = &[KeyEvent::generic("del")];
 
 /// The key's expiry time was set or changed.
-pub const EXPIRE: KeyEvents = &[KeyEvent::generic("expire")];
+pub(crate) const EXPIRE: KeyEvents = &[KeyEvent::generic("expire")];
 
 /// The key's TTL was removed.
 pub const PERSIST: KeyEvents = &[KeyEvent::generic("persist")];
 
 /// The key was created, whether or not it replaced an existing one.
-pub const NEW: KeyEvent = KeyEvent::new(EventClass::New, "new");
+pub(crate) const NEW: KeyEvent = KeyEvent::new(EventClass::New, "new");
 
 /// A read found no such key.
 pub const MISS: KeyEvents = &[KeyEvent::new(EventClass::Miss, "keymiss")];

@@ -1,7 +1,7 @@
 //! Fast paths: the simplest forms of common commands, which a node may execute without calling the
 //! handler.
 
-use crate::resp::reply::Reply;
+use kvorum_resp::reply::Reply;
 
 /// Extracts the increment from a request, if it is a valid integer. The arity has been checked.
 pub type IncrementParser = fn(&[&[u8]]) -> Option<i64>;

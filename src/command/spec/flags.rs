@@ -53,7 +53,7 @@ pub enum Flag {
     /// It only describes a key, which does not count as an access for eviction. Kvorum-specific and
     /// not reported by `COMMAND INFO`.
     NoTouch,
-    /// It writes as [one actor on all nodes](crate::command::kv::restore). Kvorum-specific and not
+    /// It writes as [one actor on all nodes](crate::kv::restore). Kvorum-specific and not
     /// reported by `COMMAND INFO`.
     Restores,
 }
@@ -225,7 +225,7 @@ impl AclCategories {
     }
 
     /// The categories of a command with these flags and its `own` categories.
-    pub const fn of_command(flags: CommandFlags, own: AclCategories) -> AclCategories {
+    pub(crate) const fn of_command(flags: CommandFlags, own: AclCategories) -> AclCategories {
         let all = AclCategories::implied(flags).union(own);
         // `+@read` must allow neither scripts nor `KV.CLUSTER` and its like, which change no key.
         match flags.has(Flag::Admin) || flags.has(Flag::NoAuth) || own.has(AclCategory::Scripting) {

@@ -5,7 +5,7 @@
 //! allocation and without reading any argument. A few commands have a `numkeys` argument that the
 //! keys follow (`SINTERCARD 2 a b`).
 
-use crate::value::number::parse_strict_integer;
+use kvorum_value::number::parse_strict_integer;
 
 use super::flags::{Access, AccessFlags};
 use super::stream_layout::StreamReadLayout;
@@ -73,13 +73,13 @@ impl KeySpec {
     }
 
     /// A `numkeys` argument at position `number`, followed by that many keys, each with a value.
-    pub const fn counted_pairs(number: i32, accesses: &[Access]) -> KeySpec {
+    pub(crate) const fn counted_pairs(number: i32, accesses: &[Access]) -> KeySpec {
         KeySpec::new(number, KeyExtent::CountedPairs, accesses)
     }
 
     /// The key after the option `keyword`, unless a later `alternative` overrides it. The options
     /// start at position `first`.
-    pub const fn after_option(
+    pub(crate) const fn after_option(
         first: i32,
         keyword: &'static str,
         alternative: &'static str,
@@ -89,12 +89,12 @@ impl KeySpec {
     }
 
     /// The key after the last occurrence of a keyword.
-    pub const fn after_keyword(keyword: &'static str, accesses: &[Access]) -> KeySpec {
+    pub(crate) const fn after_keyword(keyword: &'static str, accesses: &[Access]) -> KeySpec {
         KeySpec::new(0, KeyExtent::AfterKeyword(keyword), accesses)
     }
 
     /// Keys that are not among the arguments.
-    pub const fn derived(accesses: &[Access]) -> KeySpec {
+    pub(crate) const fn derived(accesses: &[Access]) -> KeySpec {
         KeySpec::new(0, KeyExtent::Derived, accesses)
     }
 
@@ -104,18 +104,18 @@ impl KeySpec {
     }
 
     /// Whether the key follows a keyword.
-    pub fn is_after_keyword(&self) -> bool {
+    pub(crate) fn is_after_keyword(&self) -> bool {
         matches!(self.extent, KeyExtent::AfterKeyword(_) | KeyExtent::AfterOption { .. })
     }
 
     /// Whether the keys are derived rather than given as arguments.
-    pub fn is_derived(&self) -> bool {
+    pub(crate) fn is_derived(&self) -> bool {
         matches!(self.extent, KeyExtent::Derived)
     }
 
     /// Extends the keys up to, but excluding, the last argument.
     #[must_use]
-    pub const fn except_last(mut self) -> KeySpec {
+    pub(crate) const fn except_last(mut self) -> KeySpec {
         self.extent = KeyExtent::Range { last: -2, step: 1 };
         self
     }
@@ -320,7 +320,7 @@ impl KeyPositions {
 
     /// Appends the key that follows the keyword of `spec`, if there is one.
     #[must_use]
-    pub fn with_keyword_key(self, spec: &KeySpec, args: &[&[u8]]) -> KeyPositions {
+    pub(crate) fn with_keyword_key(self, spec: &KeySpec, args: &[&[u8]]) -> KeyPositions {
         match spec.position_after_keyword(args) {
             Some(position) => KeyPositions { extra: (position, position + 1), ..self },
             None => self,

@@ -1,22 +1,22 @@
 //! The command spec, and the context that a command handler receives.
 
 pub(crate) mod common_args;
-pub(crate) mod docs;
-pub(crate) mod error;
-pub(crate) mod event;
-pub(crate) mod fast_path;
-pub(crate) mod flags;
+pub mod docs;
+pub mod error;
+pub mod event;
+pub mod fast_path;
+pub mod flags;
 pub mod handler;
-pub(crate) mod keyspec;
-pub(crate) mod parse;
-pub(crate) mod stream_layout;
+pub mod keyspec;
+pub mod parse;
+pub mod stream_layout;
 
 use smallvec::SmallVec;
 
-use crate::base::time::UnixMs;
-use crate::resp::reply::Reply;
-use crate::ring::slot::slot_of;
-use crate::value::view::{KeyReader, KeyView};
+use kvorum_base::time::UnixMs;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::slot::slot_of;
+use kvorum_value::view::{KeyReader, KeyView};
 
 use docs::{Arg, CommandDocs, CommandGroup};
 use event::{KeyEvents, KeyMutation, MISS};
@@ -30,28 +30,28 @@ use stream_layout::StreamReadLayout;
 /// one reply and lists its mutations. It modifies no data itself.
 pub struct CommandContext<'a, 'r> {
     /// The request; `args[0]` is the command's name, and the arity has been checked.
-    pub(crate) args: &'a [&'a [u8]],
+    pub args: &'a [&'a [u8]],
     /// The time of the call, against which expiry is checked.
-    pub(crate) now: UnixMs,
+    pub now: UnixMs,
     /// A random number for this call.
-    pub(crate) random: u64,
+    pub random: u64,
     /// Whether a script has called the command. The path for [one key](Spec::has_one_key) does
     /// not set it.
-    pub(crate) is_in_script: bool,
+    pub is_in_script: bool,
     /// Read access to the keys.
-    pub(crate) views: &'r dyn KeyReader,
+    pub views: &'r dyn KeyReader,
     /// The reply buffer.
-    pub(crate) reply: &'r mut Reply,
+    pub reply: &'r mut Reply,
     /// The requested mutations, each with its key and keyspace events. Empty if the reply is an
     /// error.
-    pub(crate) mutations: &'r mut SmallVec<[KeyMutation<'a>; 1]>,
+    pub mutations: &'r mut SmallVec<[KeyMutation<'a>; 1]>,
     /// Keyspace events of keys that are not modified. They are published first.
-    pub(crate) events: &'r mut Vec<(&'a [u8], KeyEvents)>,
+    pub events: &'r mut Vec<(&'a [u8], KeyEvents)>,
 }
 
 impl<'a, 'r> CommandContext<'a, 'r> {
     /// Reads a key on behalf of a write command, emitting the `keymiss` event if it does not exist.
-    pub(crate) fn read(&mut self, key: &'a [u8]) -> Option<KeyView<'r>> {
+    pub fn read(&mut self, key: &'a [u8]) -> Option<KeyView<'r>> {
         let view = self.views.view(key);
         if view.is_none() {
             self.events.push((key, MISS));
@@ -61,7 +61,7 @@ impl<'a, 'r> CommandContext<'a, 'r> {
 }
 
 /// The handler function of a keyed command.
-pub(crate) type CommandFn = for<'a, 'r> fn(&mut CommandContext<'a, 'r>);
+pub type CommandFn = for<'a, 'r> fn(&mut CommandContext<'a, 'r>);
 
 /// How the per-key replies of a multi-slot command are merged into one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,7 +119,7 @@ pub struct Spec {
     /// Key positions and access flags.
     pub key_specs: &'static [KeySpec],
     /// Whether its only key is its first argument.
-    pub(crate) is_key_first: bool,
+    pub is_key_first: bool,
     /// Hints for cluster clients and proxies.
     pub tips: &'static [&'static str],
     /// How it is executed. A container with subcommands is never run, unless it is also a command
@@ -138,7 +138,7 @@ pub struct Spec {
 
 impl Spec {
     /// A spec without flags, keys or documentation.
-    pub(crate) const fn new(name: &'static str, arity: i32, run: ExecKind) -> Spec {
+    pub const fn new(name: &'static str, arity: i32, run: ExecKind) -> Spec {
         Spec {
             name,
             arity,
@@ -165,7 +165,7 @@ impl Spec {
 
     /// Sets the flags, and the ACL categories in addition to those that the flags imply.
     #[must_use]
-    pub(crate) const fn flags(mut self, flags: &[Flag], categories: &[AclCategory]) -> Spec {
+    pub const fn flags(mut self, flags: &[Flag], categories: &[AclCategory]) -> Spec {
         self.flags = CommandFlags::of(flags);
         self.categories = AclCategories::of_command(self.flags, AclCategories::of(categories));
         self
@@ -201,7 +201,7 @@ impl Spec {
 
     /// Sets the key specs.
     #[must_use]
-    pub(crate) const fn keys(mut self, key_specs: &'static [KeySpec]) -> Spec {
+    pub const fn keys(mut self, key_specs: &'static [KeySpec]) -> Spec {
         self.key_specs = key_specs;
         self.keys = KeyRange::of(key_specs);
         self.is_key_first = key_specs.len() == 1
@@ -218,7 +218,7 @@ impl Spec {
 
     /// Sets the documentation: group, first version, complexity and summary.
     #[must_use]
-    pub(crate) const fn docs(
+    pub const fn docs(
         mut self,
         group: CommandGroup,
         since: &'static str,
@@ -234,39 +234,35 @@ impl Spec {
 
     /// Sets the version that introduced the command.
     #[must_use]
-    pub(crate) const fn since(mut self, since: &'static str) -> Spec {
+    pub const fn since(mut self, since: &'static str) -> Spec {
         self.docs.since = since;
         self
     }
 
     /// Sets the documentation group.
     #[must_use]
-    pub(crate) const fn group(mut self, group: CommandGroup) -> Spec {
+    pub const fn group(mut self, group: CommandGroup) -> Spec {
         self.docs.group = group;
         self
     }
 
     /// Sets the documented arguments.
     #[must_use]
-    pub(crate) const fn args(mut self, args: &'static [Arg]) -> Spec {
+    pub const fn args(mut self, args: &'static [Arg]) -> Spec {
         self.docs.args = args;
         self
     }
 
     /// Marks the command as deprecated since a version, and names its replacement.
     #[must_use]
-    pub(crate) const fn deprecated(
-        mut self,
-        since: &'static str,
-        replacement: &'static str,
-    ) -> Spec {
+    pub const fn deprecated(mut self, since: &'static str, replacement: &'static str) -> Spec {
         self.docs.deprecated = Some((since, replacement));
         self
     }
 
     /// Sets the subcommands.
     #[must_use]
-    pub(crate) const fn subcommands(mut self, specs: &'static [Spec]) -> Spec {
+    pub const fn subcommands(mut self, specs: &'static [Spec]) -> Spec {
         self.subcommands = specs;
         self
     }
@@ -277,7 +273,7 @@ impl Spec {
     }
 
     /// Whether `count` arguments, including the name, satisfy the arity.
-    pub(crate) const fn accepts_arg_count(&self, count: usize) -> bool {
+    pub const fn accepts_arg_count(&self, count: usize) -> bool {
         if self.arity < 0 {
             count >= self.arity.unsigned_abs() as usize
         } else {
@@ -288,7 +284,7 @@ impl Spec {
     /// Whether a request's only key is its first argument, and one call of its handler completes
     /// it: it neither blocks nor builds a collection.
     #[inline]
-    pub(crate) fn has_one_key(&self, args: &[&[u8]]) -> bool {
+    pub fn has_one_key(&self, args: &[&[u8]]) -> bool {
         const EXCLUDED: [Flag; 4] =
             [Flag::Blocking, Flag::BuildsCollection, Flag::Movablekeys, Flag::Pubsub];
         match self.run {
@@ -304,14 +300,14 @@ impl Spec {
 
     /// Whether this is a well-formed MGET, MSET, DEL, UNLINK, EXISTS or TOUCH of several keys.
     #[inline]
-    pub(crate) fn is_multi_key(&self, args: &[&[u8]]) -> bool {
+    pub fn is_multi_key(&self, args: &[&[u8]]) -> bool {
         matches!(self.run, ExecKind::PerKey { stride, .. }
             if args.len() > 1 + stride && (args.len() - 1).is_multiple_of(stride))
     }
 
     /// Whether this is an MSET, DEL or UNLINK of several distinct keys in one slot. Such a request
     /// is atomic in the layout `spread` too.
-    pub(crate) fn is_single_slot_write(&self, args: &[&[u8]]) -> bool {
+    pub fn is_single_slot_write(&self, args: &[&[u8]]) -> bool {
         let ExecKind::PerKey { stride, .. } = self.run else { return false };
         let mut others = args.iter().skip(1 + stride).step_by(stride);
         self.flags.has(Flag::Write) && others.clone().any(|key| *key != args[1]) && {
@@ -322,7 +318,7 @@ impl Spec {
 
     /// The key positions in a request that this spec
     /// [`accepts_arg_count`](Self::accepts_arg_count).
-    pub(crate) fn key_positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
+    pub fn key_positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
         if self.flags.has(Flag::Pubsub) {
             // Shard channels have key specs, but are not keys.
             return Err(NoKeysError::TakesNoKeys);
@@ -339,29 +335,29 @@ impl Spec {
     }
 
     /// Whether this is XREAD or XREADGROUP.
-    pub(crate) const fn is_stream_read(&self) -> bool {
+    pub const fn is_stream_read(&self) -> bool {
         matches!(self.key_specs, [KeySpec { extent: KeyExtent::Streams, .. }])
     }
 
     /// Whether this is XREAD, which unlike XREADGROUP takes keys of several shards.
-    pub(crate) fn is_xread(&self) -> bool {
+    pub fn is_xread(&self) -> bool {
         self.name == "xread"
     }
 
     /// Whether this request waits if it finds nothing.
     #[inline]
-    pub(crate) fn can_block(&self, args: &[&[u8]]) -> bool {
+    pub fn can_block(&self, args: &[&[u8]]) -> bool {
         let has_timeout = || StreamReadLayout::of(args).is_some_and(|at| at.timeout.is_some());
         self.flags.has(Flag::Blocking) && (!self.is_stream_read() || has_timeout())
     }
 
     /// Whether a request may name a database other than the selected one.
-    pub(crate) fn can_name_database(&self) -> bool {
+    pub fn can_name_database(&self) -> bool {
         self.flags.has(Flag::BuildsCollection) && matches!(self.name, "move" | "copy")
     }
 
     /// Whether the command counts as an access, if CLIENT NO-TOUCH does not decide that.
-    pub(crate) fn touch_override(&self) -> Option<bool> {
+    pub fn touch_override(&self) -> Option<bool> {
         if self.flags.has(Flag::NoTouch) {
             Some(false)
         } else {
@@ -370,13 +366,13 @@ impl Spec {
     }
 
     /// Whether the command may read keys that no argument names.
-    pub(crate) fn has_derived_keys(&self) -> bool {
+    pub fn has_derived_keys(&self) -> bool {
         self.key_specs.iter().any(KeySpec::is_derived)
     }
 
     /// Whether this request is a blind write, independent of the key's current state, so that a
     /// fallback replica without a copy of the key may run it.
-    pub(crate) fn is_blind(&self, args: &[&[u8]]) -> bool {
+    pub fn is_blind(&self, args: &[&[u8]]) -> bool {
         self.flags.has(Flag::Blind) && !(self.reads_old_value)(args)
     }
 }

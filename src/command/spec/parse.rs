@@ -3,8 +3,8 @@
 //! Redis accepts an integer only in canonical form: no `+`, leading zero, `-0` or whitespace. The
 //! same rule applies everywhere, to arguments and to stored strings.
 
-use crate::base::limits::VALUE_SIZE_MAX;
-use crate::value::number::parse_strict_integer;
+use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_value::number::parse_strict_integer;
 
 use super::error::CommandError;
 
@@ -26,11 +26,11 @@ pub fn parse_i64<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
 }
 
 /// Parses an argument that must fit a C `int`.
-pub fn parse_i32<'a>(text: &[u8]) -> Result<i32, CommandError<'a>> {
+pub(crate) fn parse_i32<'a>(text: &[u8]) -> Result<i32, CommandError<'a>> {
     i32::try_from(parse_i64(text)?).map_err(|_| CommandError::NotInt)
 }
 
 /// The combined length of two pieces of a string. Fails if it exceeds the value size limit.
-pub fn grown_len<'a>(len: usize, extra: usize) -> Result<usize, CommandError<'a>> {
+pub(crate) fn grown_len<'a>(len: usize, extra: usize) -> Result<usize, CommandError<'a>> {
     len.checked_add(extra).filter(|&sum| sum <= VALUE_SIZE_MAX).ok_or(CommandError::TooLong)
 }

@@ -1,13 +1,13 @@
 //! XADD, XTRIM and XSETID.
 
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::event::KeyEvents;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::stream::edits::StreamEdits;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::record::StreamHeader;
-use crate::value::view::KeyReader;
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::event::KeyEvents;
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::record::StreamHeader;
+use kvorum_value::view::KeyReader;
 
 use super::args::{parse_id, parse_id_part, split_id};
 use super::entry_reply::reply_id;
@@ -76,7 +76,7 @@ fn first_sequence(views: &dyn KeyReader) -> u64 {
 }
 
 /// `XADD key [NOMKSTREAM] [trimming options] id field value [field value …]`.
-pub fn xadd(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xadd(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (mut words, mut options, mut creates) = (&call.args[2..], TrimOptions::default(), true);
         let requested = loop {
@@ -120,7 +120,7 @@ pub fn xadd(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]`.
-pub fn xtrim(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xtrim(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (mut words, mut options) = (&call.args[2..], TrimOptions::default());
         while !words.is_empty() {
@@ -142,7 +142,7 @@ pub fn xtrim(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
-pub fn xsetid(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xsetid(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (last_id, mut added, mut deleted) = (parse_id(call.args[2])?, None, StreamId::MIN);
         for option in call.args[3..].chunks(2) {

@@ -1,9 +1,9 @@
 //! Arguments that several stream commands take: ids, and what happens to pending deliveries.
 
-use crate::command::spec::parse::is_keyword;
-use crate::ring::database::name_of;
-use crate::value::number::parse_strict_integer;
-use crate::value::stream::id::StreamId;
+use crate::spec::parse::is_keyword;
+use kvorum_ring::database::name_of;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::stream::id::StreamId;
 
 use super::{StreamError, StreamResult};
 

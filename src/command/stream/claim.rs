@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::time::UnixMs;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::is_keyword;
-use crate::value::number::parse_strict_integer;
-use crate::value::stream::StreamView;
-use crate::value::stream::edits::StreamEdits;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::pending::PendingQuery;
-use crate::value::stream::record::PendingDelivery;
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::parse::is_keyword;
+use kvorum_base::time::UnixMs;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::stream::StreamView;
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::pending::PendingQuery;
+use kvorum_value::stream::record::PendingDelivery;
 
 use super::args::{no_key_or_group, parse_id, parse_integer_or, parse_start};
 use super::entry_reply::{ArrayBuilder, reply_entry, reply_id};
@@ -148,7 +148,7 @@ impl<'v> Claims<'v> {
 
 /// `XCLAIM key group consumer min-idle-time id [id …] [IDLE ms] [TIME unix-ms] [RETRYCOUNT count]
 /// [FORCE] [JUSTID] [LASTID id]`.
-pub fn xclaim(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xclaim(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (name, group) = (call.args[1], call.args[2]);
         let key = StreamKey::read(call, name)?;
@@ -172,7 +172,7 @@ pub fn xclaim(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`.
-pub fn xautoclaim(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xautoclaim(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         const INVALID_IDLE: &str = "ERR Invalid min-idle-time argument for XAUTOCLAIM";
         let (name, group) = (call.args[1], call.args[2]);

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::event::{KeyEvents, NO_EVENTS};
-use crate::command::spec::parse::is_keyword;
-use crate::value::number::parse_strict_integer;
-use crate::value::stream::delivery::GroupProgress;
-use crate::value::stream::edits::StreamEdits;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::record::StreamHeader;
-use crate::value::stream::{StreamEntry, StreamView};
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::event::{KeyEvents, NO_EVENTS};
+use crate::spec::parse::is_keyword;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::stream::delivery::GroupProgress;
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::record::StreamHeader;
+use kvorum_value::stream::{StreamEntry, StreamView};
 
 use super::args::{ReferencePolicy, parse_ids};
 use super::{StreamKey, StreamResult, commit, event, run, to_integer};
@@ -140,7 +140,7 @@ impl<'v> Deletion<'v> {
 }
 
 /// `XDEL key id [id …]`.
-pub fn xdel(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xdel(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let key = StreamKey::open(call.views, call.args[1])?;
         let mut deletion = Deletion::new(key.stream(), ReferencePolicy::Keep);
@@ -187,7 +187,7 @@ fn reply_not_found(call: &mut CommandContext<'_, '_>, count: usize) {
 }
 
 /// `XDELEX key [KEEPREF|DELREF|ACKED] IDS numids id [id …]`.
-pub fn xdelex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xdelex(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let key = StreamKey::open(call.views, call.args[1])?;
         let (policy, ids) = parse_policy_and_ids(&call.args[2..])?;
@@ -204,7 +204,7 @@ pub fn xdelex(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XACKDEL key group [KEEPREF|DELREF|ACKED] IDS numids id [id …]`.
-pub fn xackdel(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xackdel(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (key, group) = (StreamKey::read(call, call.args[1])?, call.args[2]);
         let (stream, (policy, ids)) = (key.stream(), parse_policy_and_ids(&call.args[3..])?);
@@ -229,7 +229,7 @@ pub fn xackdel(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XACK key group id [id …]`.
-pub fn xack(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xack(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (key, group) = (StreamKey::read(call, call.args[1])?, call.args[2]);
         let (stream, mut ids) = (key.stream(), Vec::new());

@@ -2,10 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use crate::base::wire::{StackBuffer, WireWrite};
-use crate::resp::reply::Reply;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::{ScanOrder, StreamEntry, StreamView};
+use kvorum_base::wire::{StackBuffer, WireWrite};
+use kvorum_resp::reply::Reply;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::{ScanOrder, StreamEntry, StreamView};
 
 pub(super) fn reply_id(id: StreamId, reply: &mut Reply) {
     let (mut text, mut digits) = (StackBuffer::new(), itoa::Buffer::new());

@@ -1,15 +1,15 @@
 //! XGROUP's subcommands.
 
-use crate::base::time::UnixMs;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::subcommand_syntax_error;
-use crate::command::spec::event::KeyEvents;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::stream::StreamView;
-use crate::value::stream::edits::StreamEdits;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::pending::PendingQuery;
-use crate::value::stream::record::ConsumerTimes;
+use crate::spec::CommandContext;
+use crate::spec::error::subcommand_syntax_error;
+use crate::spec::event::KeyEvents;
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::time::UnixMs;
+use kvorum_value::stream::StreamView;
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::pending::PendingQuery;
+use kvorum_value::stream::record::ConsumerTimes;
 
 use super::args::{no_group, parse_id, parse_id_or_extreme};
 use super::lag::StreamCounts;
@@ -114,7 +114,7 @@ pub fn create(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XGROUP SETID key group id|$ [ENTRIESREAD count]`.
-pub fn set_id(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn set_id(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (options, key) = (GroupOptions::parse(call.args, false)?, key_with_group(call)?);
         require_usage(call.args, call.args.len() <= 7)?;
@@ -132,7 +132,7 @@ pub fn set_id(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XGROUP DESTROY key group`.
-pub fn destroy(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn destroy(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (key, group) = (existing_key(call)?, call.args[3]);
         let exists = key.stream().has_group(group);
@@ -147,7 +147,7 @@ pub fn destroy(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XGROUP CREATECONSUMER key group consumer`.
-pub fn create_consumer(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn create_consumer(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let key = key_with_group(call)?;
         let mut edits = StreamEdits::new(key.stream());
@@ -162,7 +162,7 @@ pub fn create_consumer(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `XGROUP DELCONSUMER key group consumer`.
-pub fn delete_consumer(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn delete_consumer(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (key, group, consumer) = (key_with_group(call)?, call.args[3], call.args[4]);
         let (mut edits, mut count) = (StreamEdits::new(key.stream()), 0usize);

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::error::subcommand_syntax_error;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::resp::reply::Reply;
-use crate::value::stream::delivery::GroupProgress;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::pending::PendingQuery;
-use crate::value::stream::record::ConsumerTimes;
-use crate::value::stream::{ScanOrder, StreamView};
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::error::subcommand_syntax_error;
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_resp::reply::Reply;
+use kvorum_value::stream::delivery::GroupProgress;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::pending::PendingQuery;
+use kvorum_value::stream::record::ConsumerTimes;
+use kvorum_value::stream::{ScanOrder, StreamView};
 
 use super::args::no_group;
 use super::entry_reply::{ArrayBuilder, reply_entry, reply_id, reply_range};

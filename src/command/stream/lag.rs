@@ -1,9 +1,9 @@
 //! A group's count of read entries and its lag, by the rules of Redis 8. Both are unknown while a
 //! deleted entry lies ahead of the group. After concurrent writes they are estimates.
 
-use crate::value::stream::StreamView;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::record::StreamHeader;
+use kvorum_value::stream::StreamView;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::record::StreamHeader;
 
 /// The figures of a stream that those rules use.
 #[derive(Clone, Copy, Debug)]

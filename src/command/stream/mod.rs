@@ -1,17 +1,17 @@
-//! Stream commands. [`crate::value::stream`] has the data model and the merge rules.
+//! Stream commands. [`kvorum_value::stream`] has the data model and the merge rules.
 
-pub(crate) mod add;
+pub mod add;
 mod args;
-pub(crate) mod claim;
-pub(crate) mod delete;
+pub mod claim;
+pub mod delete;
 pub(crate) mod entry_reply;
-pub(crate) mod group;
-pub(crate) mod info;
+pub mod group;
+pub mod info;
 mod lag;
-pub(crate) mod pending;
-pub(crate) mod range;
-pub(crate) mod read;
-pub(crate) mod specs;
+pub mod pending;
+pub mod range;
+pub mod read;
+pub mod specs;
 mod trim;
 
 #[cfg(test)]
@@ -19,15 +19,15 @@ mod tests;
 
 use std::borrow::Cow;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::events::EventClass;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::event::{KeyEvent, KeyEvents, NO_EVENTS};
-use crate::value::collection_view::CollectionView;
-use crate::value::stream::StreamView;
-use crate::value::stream::edits::StreamEdits;
-use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::event::{KeyEvent, KeyEvents, NO_EVENTS};
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::events::EventClass;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::stream::StreamView;
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
 
 /// The error line of a stream command, which has then replied and changed nothing. Many quote a key
 /// or a group.

@@ -1,12 +1,12 @@
 //! XPENDING.
 
-use crate::base::time::UnixMs;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::resp::reply::Reply;
-use crate::value::stream::StreamView;
-use crate::value::stream::pending::PendingQuery;
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::time::UnixMs;
+use kvorum_resp::reply::Reply;
+use kvorum_value::stream::StreamView;
+use kvorum_value::stream::pending::PendingQuery;
 
 use super::args::{no_key_or_group, parse_end, parse_start};
 use super::entry_reply::{ArrayBuilder, reply_id};
@@ -68,7 +68,7 @@ impl<'a> PendingFilter<'a> {
 }
 
 /// `XPENDING key group [[IDLE milliseconds] start end count [consumer]]`.
-pub fn xpending(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xpending(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let filter = (call.args.len() > 3).then(|| PendingFilter::parse(&call.args[3..], call.now));
         let (filter, group) = (filter.transpose()?, call.args[2]);

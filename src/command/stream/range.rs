@@ -1,16 +1,16 @@
 //! XLEN, XRANGE and XREVRANGE.
 
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::stream::ScanOrder;
+use crate::spec::CommandContext;
+use crate::spec::error::CommandError;
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_value::stream::ScanOrder;
 
 use super::args::{parse_end, parse_start};
 use super::entry_reply::reply_range;
 use super::{StreamKey, StreamResult, run, to_integer};
 
 /// `XLEN key`.
-pub fn xlen(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xlen(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let length = StreamKey::open(call.views, call.args[1])?.stream().length();
         call.reply.integer(to_integer(length));
@@ -37,11 +37,11 @@ fn range(call: &mut CommandContext<'_, '_>, order: ScanOrder) -> StreamResult {
 }
 
 /// `XRANGE key start end [COUNT count]`.
-pub fn xrange(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xrange(call: &mut CommandContext<'_, '_>) {
     run(call, |call| range(call, ScanOrder::Ascending));
 }
 
 /// `XREVRANGE key end start [COUNT count]`.
-pub fn xrevrange(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xrevrange(call: &mut CommandContext<'_, '_>) {
     run(call, |call| range(call, ScanOrder::Descending));
 }

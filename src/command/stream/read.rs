@@ -1,26 +1,26 @@
 //! XREAD and XREADGROUP.
 //!
 //! Each makes one attempt, and replies null if there is nothing to read. With BLOCK, the node then
-//! [blocks](crate::command::args::blocking) the request.
+//! [blocks](crate::args::blocking) the request.
 
 use std::collections::BTreeSet;
 
-use crate::base::time::UnixMs;
-use crate::command::args::blocking::parse_timeout_ms;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::spec::stream_layout::StreamReadLayout;
-use crate::command::spec::{CommandContext, Spec};
-use crate::resp::reply::Protocol;
-use crate::ring::database::name_of;
-use crate::value::number::parse_strict_integer;
-use crate::value::stream::delivery::GroupProgress;
-use crate::value::stream::edits::StreamEdits;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::pending::PendingQuery;
-use crate::value::stream::record::PendingDelivery;
-use crate::value::stream::{ScanOrder, StreamView};
-use crate::value::view::KeyReader;
+use crate::args::blocking::parse_timeout_ms;
+use crate::spec::error::CommandError;
+use crate::spec::parse::{is_keyword, parse_i64};
+use crate::spec::stream_layout::StreamReadLayout;
+use crate::spec::{CommandContext, Spec};
+use kvorum_base::time::UnixMs;
+use kvorum_resp::reply::Protocol;
+use kvorum_ring::database::name_of;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::stream::delivery::GroupProgress;
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::pending::PendingQuery;
+use kvorum_value::stream::record::PendingDelivery;
+use kvorum_value::stream::{ScanOrder, StreamView};
+use kvorum_value::view::KeyReader;
 
 use super::args::{no_key_or_group, parse_id};
 use super::entry_reply::{ArrayBuilder, reply_entry, reply_entry_with_deliveries, reply_id};
@@ -142,7 +142,7 @@ fn read_after(stream: StreamView<'_>, text: &[u8]) -> StreamResult<StreamId> {
 }
 
 /// The keys of an XREAD whose ids are `$` or `+`, each with the position of that id.
-pub(crate) fn relative_ids<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<(&'a [u8], usize)> {
+pub fn relative_ids<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<(&'a [u8], usize)> {
     let layout = spec.is_xread().then(|| StreamReadLayout::of(args)).flatten();
     let keys = layout.map_or(0..0, |layout| layout.keys);
     let pairs = keys.clone().map(|at| (args[at], at + keys.len()));
@@ -150,23 +150,23 @@ pub(crate) fn relative_ids<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<(&'a [u8],
 }
 
 /// What such an id means now. A key of another type counts as an empty stream.
-pub(crate) fn pinned_id(views: &dyn KeyReader, key: &[u8], text: &[u8]) -> Option<StreamId> {
+pub fn pinned_id(views: &dyn KeyReader, key: &[u8], text: &[u8]) -> Option<StreamId> {
     // A miss is for the XREAD itself to report.
     read_after(StreamKey::of(views.peek(key)).unwrap_or(StreamKey(None)).stream(), text).ok()
 }
 
 /// The ids after which a blocked XREAD reads, one for each key.
-pub(crate) fn awaited_ids(layout: &StreamReadLayout, args: &[&[u8]]) -> Vec<StreamId> {
+pub fn awaited_ids(layout: &StreamReadLayout, args: &[&[u8]]) -> Vec<StreamId> {
     args[layout.keys.end..].iter().map(|text| parse_id(text).unwrap_or_default()).collect()
 }
 
 /// The id of the last entry at `key`, if that is a stream.
-pub(crate) fn last_entry_id(views: &dyn KeyReader, key: &[u8]) -> Option<StreamId> {
+pub fn last_entry_id(views: &dyn KeyReader, key: &[u8]) -> Option<StreamId> {
     StreamKey::open(views, key).ok()?.stream().last_entry_id()
 }
 
 /// Whether a blocked XREADGROUP must run: its group can advance, or is gone.
-pub(crate) fn is_group_ready(views: &dyn KeyReader, name: &[u8], group: &[u8]) -> bool {
+pub fn is_group_ready(views: &dyn KeyReader, name: &[u8], group: &[u8]) -> bool {
     let Ok(key) = StreamKey::open(views, name) else { return true };
     key.stream().group(group).is_none_or(|progress| {
         progress.deliver(key.stream(), &views.version_vector(name), 1, |_| {}).is_some()
@@ -174,12 +174,12 @@ pub(crate) fn is_group_ready(views: &dyn KeyReader, name: &[u8], group: &[u8]) -
 }
 
 /// The idle time at which a blocked XREADGROUP claims an entry, if it has that option.
-pub(crate) fn awaited_idle_ms(layout: &StreamReadLayout, args: &[&[u8]]) -> Option<u64> {
+pub fn awaited_idle_ms(layout: &StreamReadLayout, args: &[&[u8]]) -> Option<u64> {
     parse_idle_ms_min(args[layout.claim?]).ok().map(|ms| ms as u64)
 }
 
 /// For how many milliseconds the oldest claimable entry of a group has been idle.
-pub(crate) fn longest_idle_ms(
+pub fn longest_idle_ms(
     views: &dyn KeyReader,
     name: &[u8],
     group: &[u8],
@@ -191,7 +191,7 @@ pub(crate) fn longest_idle_ms(
 }
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key …] id [id …]`.
-pub fn xread(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xread(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (args, mut streams) = (ReadArgs::parse(call, false)?, Vec::new());
         for (&name, text) in args.keys.iter().zip(args.ids) {
@@ -287,7 +287,7 @@ impl GroupRead<'_> {
 
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time]
 /// [NOACK] STREAMS key [key …] id [id …]`. A key that is named twice is read once.
-pub fn xreadgroup(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn xreadgroup(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let args = ReadArgs::parse(call, true)?;
         let (group, consumer) = args.reader.ok_or("ERR Missing GROUP option for XREADGROUP")?;

@@ -1,11 +1,11 @@
 //! Command specs of the stream commands.
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, KEYS, VALUE};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::handler::SessionCommand;
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{CommandFn, ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, KEY, KEYS, VALUE};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::handler::SessionCommand;
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{CommandFn, ExecKind, Spec};
 
 use super::{add, claim, delete, group, info, pending, range, read};
 
@@ -173,7 +173,7 @@ const XINFO: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     stream_spec(
         ("xadd", -5),
         &[Write, Denyoom, Fast],

@@ -5,26 +5,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::tests::laws::scaled_case_count;
-use crate::causality::watermark::Watermark;
-use crate::command::spec::ExecKind;
-use crate::command::table;
-use crate::command::tests::model::invoke_with_random;
-use crate::resp::reply::Protocol;
-use crate::value::editor::Editor;
-use crate::value::editor::tests::assert_same_by_editor;
-use crate::value::element::Element;
-use crate::value::entry::Entry;
-use crate::value::mutation::Mutation;
-use crate::value::record::{decode, encode_write};
-use crate::value::stream::StreamView;
-use crate::value::stream::export::is_valid_export;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::pending::PendingQuery;
-use crate::value::view::{KeyReader, KeyView, ValueKind};
+use crate::spec::ExecKind;
+use crate::table;
+use crate::tests::model::invoke_with_random;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::tests::laws::scaled_case_count;
+use kvorum_causality::watermark::Watermark;
+use kvorum_resp::reply::Protocol;
+use kvorum_value::editor::Editor;
+use kvorum_value::element::Element;
+use kvorum_value::entry::Entry;
+use kvorum_value::fixtures::assert_same_by_editor;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::record::{decode, encode_write};
+use kvorum_value::stream::StreamView;
+use kvorum_value::stream::export::is_valid_export;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::pending::PendingQuery;
+use kvorum_value::view::{KeyReader, KeyView, ValueKind};
 
 const KEY: &[u8] = b"s";
 

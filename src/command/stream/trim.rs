@@ -1,10 +1,10 @@
 //! The trimming options of XADD and XTRIM.
 
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::stream::edits::StreamEdits;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::record::StreamHeader;
-use crate::value::stream::{ScanOrder, StreamView};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_value::stream::edits::StreamEdits;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::record::StreamHeader;
+use kvorum_value::stream::{ScanOrder, StreamView};
 
 use super::StreamResult;
 use super::args::{ReferencePolicy, parse_id};

@@ -13,17 +13,17 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::base::cpu_features::with_wide_vectors;
-use crate::base::events::EventClass;
-use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::number::parse_strict_integer;
-use crate::value::string_patch::StringEdit;
-use crate::value::view::KeyView;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::cpu_features::with_wide_vectors;
+use kvorum_base::events::EventClass;
+use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::string_patch::StringEdit;
+use kvorum_value::view::KeyView;
 
 use super::SET;
 use super::range::current_string;
@@ -87,7 +87,7 @@ fn bit_at(string: &[u8], position: u64) -> bool {
 }
 
 /// `SETBIT key offset 0 | 1`. Writes nothing if the bit exists and already has that value.
-pub fn setbit(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn setbit(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let position = parse_offset(call.args[2])?;
@@ -112,7 +112,7 @@ pub fn setbit(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `GETBIT key offset`.
-pub fn getbit(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn getbit(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let position = parse_offset(call.args[2])?;
         let view = call.views.view(call.args[1]);
@@ -197,7 +197,7 @@ fn find_bit(string: &[u8], bits: Range<u64>, wanted: bool) -> Option<u64> {
 }
 
 /// `BITCOUNT key [start [end [BYTE | BIT]]]`.
-pub fn bitcount(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bitcount(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let span = match call.args[2..] {
             [] => BitRange::WHOLE,
@@ -222,7 +222,7 @@ pub fn bitcount(call: &mut CommandContext<'_, '_>) {
 
 /// `BITPOS key 0 | 1 [start [end [BYTE | BIT]]]`. The zeros past the end of the string count only
 /// if no end is given.
-pub fn bitpos(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bitpos(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let wanted = match parse_i64(call.args[2])? {
             0 => false,
@@ -348,7 +348,7 @@ fn fold_strings(
 
 /// `BITOP operation destkey key [key …]`: shorter strings are zero-padded. An empty result deletes
 /// the destination.
-pub fn bitop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bitop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (target, sources) = (call.args[2], &call.args[3..]);
         let operation = BitOperation::parse(call.args[1], sources.len())?;

@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::mutation::Mutation;
-use crate::value::number::parse_strict_integer;
-use crate::value::string_patch::StringEdit;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::string_patch::StringEdit;
 
 use super::bitmap::{BitmapError, SETBIT, checked_offset, parse_offset};
 use super::range::current_string;
@@ -227,7 +227,7 @@ fn parse_ops<'a>(mut words: &[&'a [u8]]) -> Result<Vec<BitfieldOp>, CommandError
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET type offset value | INCRBY
 /// type offset increment] …`. The string grows to hold the field of every write operation, even of
 /// those that fail.
-pub fn bitfield(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bitfield(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let ops = parse_ops(&call.args[2..])?;
@@ -257,7 +257,7 @@ pub fn bitfield(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `BITFIELD_RO key [GET type offset …]`.
-pub fn bitfield_ro(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bitfield_ro(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let ops = parse_ops(&call.args[2..])?;
         if ops.iter().any(BitfieldOp::is_write) {

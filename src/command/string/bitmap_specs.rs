@@ -1,10 +1,10 @@
 //! Command specs of the bitmap commands.
 
-use crate::command::spec::common_args::{KEY, KEYS, PER_LENGTH, VALUE};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{KEY, KEYS, PER_LENGTH, VALUE};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use super::{bitmap, bitmap_field};
 
@@ -76,7 +76,7 @@ const PER_FIELD: &str =
     "O(N) in the number of fields, and in the length of the string if it writes";
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     bitmap_spec("setbit", 4, &[Write, Denyoom], ExecKind::Slot(bitmap::setbit))
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Update])])
         .docs(

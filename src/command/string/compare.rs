@@ -6,12 +6,12 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::DEL;
-use crate::command::spec::parse::is_keyword;
-use crate::value::mutation::Mutation;
-use crate::value::view::{KeyView, ValueKind};
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::DEL;
+use crate::spec::parse::is_keyword;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::view::{KeyView, ValueKind};
 
 const DIGEST_LEN: usize = 16;
 
@@ -21,7 +21,7 @@ const NOT_A_STRING: &str = "ERR Key should be of string type if conditions are s
 
 /// How a condition compares a key's string with its operand.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::command) struct StringComparison {
+pub(crate) struct StringComparison {
     by_digest: bool,
     wants_equal: bool,
 }
@@ -30,7 +30,7 @@ impl StringComparison {
     const IFEQ: StringComparison = StringComparison { by_digest: false, wants_equal: true };
 
     /// The comparison that an option of SET or DELEX names.
-    pub(in crate::command) fn from_option(word: &[u8]) -> Option<StringComparison> {
+    pub(crate) fn from_option(word: &[u8]) -> Option<StringComparison> {
         let (by_digest, wants_equal) = match word {
             _ if is_keyword(word, "IFEQ") => (false, true),
             _ if is_keyword(word, "IFNE") => (false, false),
@@ -83,7 +83,7 @@ fn delete_if(call: &mut CommandContext<'_, '_>, should_delete: bool) {
 
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`. Without a condition it
 /// deletes a key of any type.
-pub fn delex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn delex(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let should_delete = match call.args[2..] {
@@ -103,7 +103,7 @@ pub fn delex(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `DELIFEQ key value`.
-pub fn delifeq(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn delifeq(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let is_equal = StringComparison::IFEQ.is_met(view.as_ref(), call.args[2])?;

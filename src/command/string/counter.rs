@@ -3,13 +3,13 @@
 //! The mutation is the increment, not the sum, so concurrent increments on different replicas all
 //! take effect (a CRDT counter). The reply is the sum as the coordinator sees it.
 
-use crate::base::events::EventClass;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{KeyEvent, KeyEvents};
-use crate::command::spec::parse::parse_i64;
-use crate::value::mutation::{Amount, Mutation};
-use crate::value::number::{add_amounts, format_amount, is_finite, parse_float};
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{KeyEvent, KeyEvents};
+use crate::spec::parse::parse_i64;
+use kvorum_base::events::EventClass;
+use kvorum_value::mutation::{Amount, Mutation};
+use kvorum_value::number::{add_amounts, format_amount, is_finite, parse_float};
 
 const INCRBY: KeyEvents = &[KeyEvent::new(EventClass::String, "incrby")];
 const INCRBYFLOAT: KeyEvents = &[KeyEvent::new(EventClass::String, "incrbyfloat")];
@@ -33,17 +33,17 @@ pub fn incr(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `DECR key`.
-pub fn decr(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn decr(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| increment(call, -1));
 }
 
 /// `INCRBY key increment`.
-pub fn incrby(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn incrby(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| increment(call, parse_i64(call.args[2])?));
 }
 
 /// `DECRBY key decrement`.
-pub fn decrby(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn decrby(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let by = parse_i64(call.args[2])?;
         increment(call, by.checked_neg().ok_or(CommandError::DecrementOverflow)?)
@@ -54,7 +54,7 @@ pub fn decrby(call: &mut CommandContext<'_, '_>) {
 ///
 /// The recorded increment is the difference between the printed sum and the old value. Later reads
 /// therefore return what was replied, and a chain of increments gives the same digits as Redis.
-pub(in crate::command) fn float_increment<'a>(
+pub(crate) fn float_increment<'a>(
     number: Amount,
     requested: Amount,
 ) -> Result<(Amount, Vec<u8>), CommandError<'a>> {
@@ -75,7 +75,7 @@ const fn negated(amount: Amount) -> Amount {
 }
 
 /// `INCRBYFLOAT key increment`.
-pub fn incrbyfloat(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn incrbyfloat(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let number = match call.views.view(key) {
@@ -90,6 +90,6 @@ pub fn incrbyfloat(call: &mut CommandContext<'_, '_>) {
 }
 
 /// Parses an argument or value as a floating-point amount.
-pub(in crate::command) fn parse_amount<'a>(text: &[u8]) -> Result<Amount, CommandError<'a>> {
+pub(crate) fn parse_amount<'a>(text: &[u8]) -> Result<Amount, CommandError<'a>> {
     parse_float(text).ok_or(CommandError::NotFloat)
 }

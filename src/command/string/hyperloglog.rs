@@ -15,16 +15,16 @@ use std::cell::RefCell;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::events::EventClass;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::UnixMs;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::string_patch::{PATCHED_SIZE_MIN, StringEdit};
-use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::events::EventClass;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::UnixMs;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::string_patch::{PATCHED_SIZE_MIN, StringEdit};
+use kvorum_value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
 
 use super::hyperloglog_sketch::{HllRegisters, HllSketch, RegisterUpdate, SketchEncoding};
 
@@ -88,7 +88,7 @@ impl<'v> SketchSiblings<'v> {
     #[inline(never)]
     fn replacement<'a>(&self, new: Vec<u8>) -> Mutation<'a> {
         match &self.0[..] {
-            [old] if old.len() == new.len() && old.len() >= PATCHED_SIZE_MIN => {
+            [old] if old.len() == new.len() && old.len() >= PATCHED_SIZE_MIN.get() => {
                 Mutation::Patch(Box::new(StringEdit::between(old, &new)))
             }
             _ => Mutation::Put { value: Cow::Owned(new), expire: Expire::Keep },
@@ -102,7 +102,7 @@ impl<'v> SketchSiblings<'v> {
 
 /// The string to use when `key` is copied: the value in `view` or, if that is a sketch with
 /// siblings, the merge of all of them.
-pub(in crate::command) fn merged_string<'v>(
+pub(crate) fn merged_string<'v>(
     views: &dyn KeyReader,
     key: &[u8],
     now: UnixMs,
@@ -121,7 +121,7 @@ pub(in crate::command) fn merged_string<'v>(
 }
 
 /// `PFADD key [element …]`: replies 1 if the key is new or a register increased.
-pub fn pfadd(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn pfadd(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let updates = || call.args[2..].iter().map(|element| RegisterUpdate::of(element));
@@ -172,7 +172,7 @@ fn remembered_estimate(key: &[u8], sketch: &[u8]) -> u64 {
 
 /// `PFCOUNT key [key …]`: estimates the cardinality of the union. It never writes, so the estimate
 /// is not cached in the sketch.
-pub fn pfcount(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn pfcount(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (views, now) = (call.views, call.now);
         let first = SketchSiblings::load(views, call.args[1], now)?;
@@ -195,7 +195,7 @@ pub fn pfcount(call: &mut CommandContext<'_, '_>) {
 
 /// `PFMERGE destkey [sourcekey …]`: merges the sources into the destination. Writes nothing if the
 /// destination already covers them.
-pub fn pfmerge(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn pfmerge(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let target = call.args[1];
         let siblings = SketchSiblings::load(call.views, target, call.now)?;

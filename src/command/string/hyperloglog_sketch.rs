@@ -20,9 +20,10 @@ use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
-use crate::base::cpu_features::with_wide_vectors;
-use crate::command::spec::error::CommandError;
-use crate::value::string_patch::StringEdit;
+use crate::spec::error::CommandError;
+use kvorum_base::cpu_features::with_wide_vectors;
+use kvorum_base::unlikely;
+use kvorum_value::string_patch::StringEdit;
 
 /// Number of registers, which gives a standard error of 0.81 %.
 const REGISTERS: usize = 1 << INDEX_BITS;
@@ -147,7 +148,7 @@ impl<'a> HllSketch<'a> {
     }
 
     /// A string that [`HllSketch::parse`] has accepted.
-    pub fn of_valid(bytes: &'a [u8]) -> HllSketch<'a> {
+    pub(crate) fn of_valid(bytes: &'a [u8]) -> HllSketch<'a> {
         let encoding = if bytes[4] == 0 { SketchEncoding::Dense } else { SketchEncoding::Sparse };
         HllSketch { encoding, bytes }
     }
@@ -165,12 +166,12 @@ impl<'a> HllSketch<'a> {
     }
 
     /// The encoding of the registers.
-    pub const fn encoding(&self) -> SketchEncoding {
+    pub(crate) const fn encoding(&self) -> SketchEncoding {
         self.encoding
     }
 
     /// The estimate cached in the header, unless it is stale.
-    pub fn cached_estimate(&self) -> Option<u64> {
+    pub(crate) fn cached_estimate(&self) -> Option<u64> {
         let cached = u64::from_le_bytes(self.bytes[8..16].try_into().expect("eight bytes"));
         (cached >> 63 == 0).then_some(cached)
     }
@@ -212,7 +213,10 @@ impl<'a> HllSketch<'a> {
 
     /// The encoded sketch after applying `updates`, or `None` if no register increases.
     #[inline(never)]
-    pub fn with_updates(&self, updates: impl Iterator<Item = RegisterUpdate>) -> Option<Vec<u8>> {
+    pub(crate) fn with_updates(
+        &self,
+        updates: impl Iterator<Item = RegisterUpdate>,
+    ) -> Option<Vec<u8>> {
         match self.encoding {
             SketchEncoding::Dense => Some(self.dense_edit(updates)?.applied_to(self.bytes)),
             SketchEncoding::Sparse => self.sparse_with_updates(updates.collect()),
@@ -220,7 +224,7 @@ impl<'a> HllSketch<'a> {
     }
 
     /// The edit that applies `updates` to a dense sketch, or `None` if no register increases.
-    pub fn dense_edit(
+    pub(crate) fn dense_edit(
         &self,
         updates: impl Iterator<Item = RegisterUpdate>,
     ) -> Option<StringEdit<'static>> {

@@ -1,10 +1,10 @@
 //! Command specs of the HyperLogLog commands.
 
-use crate::command::spec::common_args::{KEY, KEYS};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{KEY, KEYS};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use super::hyperloglog;
 
@@ -16,7 +16,7 @@ const fn hyperloglog_spec(name: &'static str, arity: i32, flags: &[Flag], run: E
 }
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     hyperloglog_spec("pfadd", -2, &[Write, Denyoom, Fast], ExecKind::Slot(hyperloglog::pfadd))
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
         .docs(

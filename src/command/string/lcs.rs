@@ -14,11 +14,11 @@
 //! Invariant: matches are produced from the end of the strings to their start, as maximal runs that
 //! are contiguous in both, and ties step left. This matches Redis and is visible to clients.
 
-use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::view::KeyView;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_value::view::KeyView;
 
 /// The options of LCS.
 #[derive(Clone, Copy, Default)]
@@ -122,7 +122,7 @@ fn check_size<'a>(a: usize, b: usize) -> Result<(), CommandError<'a>> {
 }
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN len] [WITHMATCHLEN]`.
-pub fn lcs(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn lcs(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let views = [call.args[1], call.args[2]].map(|key| call.views.view(key));
         let [a, b] = views

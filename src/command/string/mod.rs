@@ -3,15 +3,15 @@
 //! Checks run in Redis's order, because clients can see which error comes first: options, expiry
 //! value, type, condition.
 
-pub mod bitmap;
-pub mod bitmap_field;
-pub mod bitmap_specs;
+pub(crate) mod bitmap;
+pub(crate) mod bitmap_field;
+pub(crate) mod bitmap_specs;
 pub mod compare;
 pub mod counter;
-pub mod hyperloglog;
+pub(crate) mod hyperloglog;
 pub mod hyperloglog_sketch;
-pub mod hyperloglog_specs;
-pub mod lcs;
+pub(crate) mod hyperloglog_specs;
+pub(crate) mod lcs;
 pub mod range;
 pub mod specs;
 
@@ -20,11 +20,11 @@ mod tests;
 
 use std::borrow::Cow;
 
-use crate::base::events::EventClass;
-use crate::base::time::UnixMs;
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::number::parse_strict_integer;
-use crate::value::view::KeyView;
+use kvorum_base::events::EventClass;
+use kvorum_base::time::UnixMs;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::KeyView;
 
 use super::args::time_unit::TimeUnit;
 use super::spec::CommandContext;
@@ -170,7 +170,7 @@ pub fn get(call: &mut CommandContext<'_, '_>) {
 }
 
 /// Handles one key of `MGET key [key …]`. A key of another type reads as null.
-pub fn mget_part(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn mget_part(call: &mut CommandContext<'_, '_>) {
     match call.views.view(call.args[1]).as_ref().map(KeyView::string) {
         Some(Ok(string)) => call.reply.bulk(&string),
         _ => call.reply.null(),
@@ -212,7 +212,7 @@ pub fn set(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `SETNX key value`.
-pub fn setnx(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn setnx(call: &mut CommandContext<'_, '_>) {
     let (key, value) = (call.args[1], call.args[2]);
     let absent = call.views.view(key).is_none();
     if absent {
@@ -222,12 +222,12 @@ pub fn setnx(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `SETEX key seconds value`.
-pub fn setex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn setex(call: &mut CommandContext<'_, '_>) {
     set_with_ttl(call, TimeUnit::Seconds, "setex");
 }
 
 /// `PSETEX key milliseconds value`.
-pub fn psetex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn psetex(call: &mut CommandContext<'_, '_>) {
     set_with_ttl(call, TimeUnit::Milliseconds, "psetex");
 }
 
@@ -241,7 +241,7 @@ fn set_with_ttl(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'st
 }
 
 /// `GETSET key value`.
-pub fn getset(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn getset(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[2]);
         let view = call.read(key);
@@ -252,7 +252,7 @@ pub fn getset(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `GETDEL key`.
-pub fn getdel(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn getdel(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let view = call.read(key);
@@ -265,7 +265,7 @@ pub fn getdel(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`.
-pub fn getex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn getex(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
         let options = Options::parse(&call.args[2..], OptionsDialect::GetEx)?;
@@ -296,14 +296,14 @@ pub fn getex(call: &mut CommandContext<'_, '_>) {
 }
 
 /// Handles one pair of `MSET key value [key value …]`.
-pub fn mset_part(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn mset_part(call: &mut CommandContext<'_, '_>) {
     call.mutations.push((call.args[1], put(call.args[2], Expire::Clear), SET));
     call.reply.ok();
 }
 
 /// `MSETNX key value [key value …]`: writes all keys, or none if any exists. If a key is given
 /// twice the last value wins, so mutations must be applied in order.
-pub fn msetnx(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn msetnx(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let pairs = &call.args[1..];
         if !pairs.len().is_multiple_of(2) {
@@ -322,7 +322,7 @@ pub fn msetnx(call: &mut CommandContext<'_, '_>) {
 
 /// `MSETEX numkeys key value [key value …] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`:
 /// writes all keys, or none if the condition fails for any.
-pub fn msetex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn msetex(call: &mut CommandContext<'_, '_>) {
     // Redis publishes these in the opposite order of SET's.
     const EXPIRE_SET: KeyEvents = &[EXPIRE[0], SET[0]];
     reply_or_error(call, |call| {

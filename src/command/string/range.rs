@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
-use crate::base::events::EventClass;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{KeyEvent, KeyEvents};
-use crate::command::spec::parse::{grown_len, parse_i64};
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::string_patch::StringEdit;
-use crate::value::view::KeyView;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{KeyEvent, KeyEvents};
+use crate::spec::parse::{grown_len, parse_i64};
+use kvorum_base::events::EventClass;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::string_patch::StringEdit;
+use kvorum_value::view::KeyView;
 
 const APPEND: KeyEvents = &[KeyEvent::new(EventClass::String, "append")];
 const SETRANGE: KeyEvents = &[KeyEvent::new(EventClass::String, "setrange")];
@@ -44,7 +44,7 @@ pub fn append(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `STRLEN key`.
-pub fn strlen(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn strlen(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         call.reply.integer(string_len(view.as_ref())? as i64);
@@ -66,7 +66,7 @@ fn slice(string: &[u8], start: i64, end: i64) -> &[u8] {
 }
 
 /// `GETRANGE key start end`, and `SUBSTR`, its old name.
-pub fn getrange(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn getrange(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (start, end) = (parse_i64(call.args[2])?, parse_i64(call.args[3])?);
         match call.views.view(call.args[1]) {
@@ -79,7 +79,7 @@ pub fn getrange(call: &mut CommandContext<'_, '_>) {
 
 /// `SETRANGE key offset value`: a gap is zero-filled. An empty value neither changes nor creates
 /// the key.
-pub fn setrange(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn setrange(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, piece) = (call.args[1], call.args[3]);
         let offset = usize::try_from(parse_i64(call.args[2])?)

@@ -1,14 +1,14 @@
 //! Command specs of the string and counter commands.
 
-use crate::command::spec::common_args::{
+use crate::spec::common_args::{
     CONSTANT, KEY, KEYS, PER_KEY, PER_LENGTH, VALUE, expiration_options,
 };
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, ReplyMerge, Spec};
-use crate::command::string;
-use crate::value::number::parse_strict_integer;
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, ReplyMerge, Spec};
+use crate::string;
+use kvorum_value::number::parse_strict_integer;
 
 use super::{compare, counter, lcs, range};
 
@@ -56,14 +56,14 @@ const OVERWRITE_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ow, Update])];
 const UPDATE_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Exposed, Update])];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     string_spec("get", 2, &[Readonly, Fast], ExecKind::Slot(string::get))
         .fast_get()
         .keys(READ_KEY)
         .docs(CommandGroup::String, "1.0.0", CONSTANT, "Reads a string")
         .args(&[KEY]),
     string_spec("set", -3, &[Write, Denyoom, Blind], ExecKind::Slot(string::set))
-        .blind_unless(crate::command::spec::common_args::set_reads_old_value)
+        .blind_unless(crate::spec::common_args::set_reads_old_value)
         .fast_put()
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Update, VariableFlags])
             .notes("Reads the old value only with the `GET` option")])

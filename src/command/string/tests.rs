@@ -4,18 +4,18 @@ use std::collections::{BTreeSet, HashMap};
 
 use proptest::prelude::*;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId};
-use crate::base::time::{Dot, UnixMs};
-use crate::command::key::dump;
-use crate::command::spec::CommandFn;
-use crate::command::tests::model::invoke;
-use crate::command::{key, string};
-use crate::resp::reply::Protocol;
-use crate::value::context_token::TokenSigner;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::view::{KeyReader, KeyView};
+use crate::key::dump;
+use crate::spec::CommandFn;
+use crate::tests::model::invoke;
+use crate::{key, string};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId};
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_resp::reply::Protocol;
+use kvorum_value::context_token::TokenSigner;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::view::{KeyReader, KeyView};
 
 use super::hyperloglog::{pfadd, pfcount, pfmerge};
 use super::hyperloglog_sketch::{

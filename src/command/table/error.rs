@@ -1,9 +1,9 @@
 //! Errors for requests that match no command. The texts are exactly those of Redis 7.2, because
 //! clients match on them.
 
-use crate::command::spec::Spec;
-use crate::command::spec::error::{QUOTED_SIZE_MAX, quoted};
-use crate::resp::reply::Reply;
+use crate::spec::Spec;
+use crate::spec::error::{QUOTED_SIZE_MAX, quoted};
+use kvorum_resp::reply::Reply;
 
 /// Why a request was rejected before execution. Nothing was changed.
 #[derive(Clone, Copy, Debug)]
@@ -79,8 +79,8 @@ fn unknown_command(args: &[&[u8]]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::table;
-    use crate::resp::reply::{Protocol, Reply};
+    use crate::table;
+    use kvorum_resp::reply::{Protocol, Reply};
 
     fn error_reply(args: &[&[u8]]) -> String {
         let mut reply = Reply::new(Protocol::Resp2);

@@ -1,9 +1,9 @@
 //! The `HELP` subcommands, generated from the command specs in Redis's layout: an array of lines,
 //! with each subcommand's syntax followed by its indented summary.
 
-use crate::command::spec::Spec;
-use crate::command::spec::docs::syntax;
-use crate::resp::reply::Reply;
+use crate::spec::Spec;
+use crate::spec::docs::syntax;
+use kvorum_resp::reply::Reply;
 
 /// Writes the help of `container`.
 pub fn write(container: &Spec, reply: &mut Reply) {
@@ -34,7 +34,7 @@ fn lines(container: &Spec) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::table;
+    use crate::table;
 
     use super::*;
 

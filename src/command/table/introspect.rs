@@ -3,15 +3,15 @@
 //! Replies have the shape of Redis 7.2's, in RESP2 and RESP3. Cluster clients use them to find
 //! keys, and redis-cli for its hints.
 
-use crate::command::args::glob;
-use crate::command::spec::Spec;
-use crate::command::spec::docs::{Arg, CommandDocs};
-use crate::command::spec::flags::{AccessFlags, AclCategories, AclCategory, CommandFlags, Flag};
-use crate::command::spec::handler::Introspect;
-use crate::command::spec::keyspec::{KeyExtent, KeySpec};
-use crate::command::spec::parse::is_keyword;
-use crate::command::table::{self, key_access};
-use crate::resp::reply::Reply;
+use crate::args::glob;
+use crate::spec::Spec;
+use crate::spec::docs::{Arg, CommandDocs};
+use crate::spec::flags::{AccessFlags, AclCategories, AclCategory, CommandFlags, Flag};
+use crate::spec::handler::Introspect;
+use crate::spec::keyspec::{KeyExtent, KeySpec};
+use crate::spec::parse::is_keyword;
+use crate::table::{self, key_access};
+use kvorum_resp::reply::Reply;
 
 /// Runs COMMAND or one of its subcommands.
 pub fn run(subcommand: Introspect, args: &[&[u8]], reply: &mut Reply) {
@@ -331,10 +331,10 @@ fn reply_key_and_flags(key: &[u8], found: AccessFlags, reply: &mut Reply) {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::spec::ExecKind;
-    use crate::command::spec::handler::SessionCommand;
-    use crate::command::table::help;
-    use crate::resp::reply::Protocol;
+    use crate::spec::ExecKind;
+    use crate::spec::handler::SessionCommand;
+    use crate::table::help;
+    use kvorum_resp::reply::Protocol;
 
     use super::*;
 

@@ -1,17 +1,17 @@
 //! The keys of a request, with how it accesses each: for COMMAND GETKEYSANDFLAGS and for ACL.
 
-use crate::command::spec::Spec;
-use crate::command::spec::flags::{Access, AccessFlags};
-use crate::command::spec::keyspec::{KeySpec, NoKeysError};
-use crate::command::spec::parse::is_keyword;
-use crate::command::string::compare::StringComparison;
+use crate::spec::Spec;
+use crate::spec::flags::{Access, AccessFlags};
+use crate::spec::keyspec::{KeySpec, NoKeysError};
+use crate::spec::parse::is_keyword;
+use crate::string::compare::StringComparison;
 
 /// Calls `visit` with the position and the accesses of each key. The arity must be right.
 ///
 /// # Errors
 /// The keys cannot be found. Some may have been visited.
 #[inline]
-pub(crate) fn for_each_key(
+pub fn for_each_key(
     spec: &Spec,
     args: &[&[u8]],
     mut visit: impl FnMut(usize, AccessFlags),

@@ -5,10 +5,10 @@
 //! time. A lookup is a load, a little arithmetic and one or two comparisons, with no allocation and
 //! no initialization. The few longer names are found by a linear search.
 
-pub(crate) mod error;
-pub(crate) mod help;
-pub(crate) mod introspect;
-pub(crate) mod key_access;
+pub mod error;
+pub mod help;
+pub mod introspect;
+pub mod key_access;
 
 use super::spec::{ExecKind, Spec};
 
@@ -101,7 +101,7 @@ static INDEX: NameIndex = {
 };
 
 /// All top-level specs; subcommands are nested in their containers.
-pub(crate) fn specs() -> &'static [Spec] {
+pub fn specs() -> &'static [Spec] {
     &SPECS
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn index_of(spec: &Spec) -> Option<usize> {
 }
 
 /// The spec of the command `name`, ignoring case.
-pub(crate) fn lookup(name: &[u8]) -> Option<&'static Spec> {
+pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
     let Some(folded) = fold(name) else { return lookup_unfolded(name) };
     let mut bucket = home_bucket(folded);
     loop {
@@ -141,7 +141,7 @@ pub(crate) fn lookup_subcommand(container: &'static Spec, name: &[u8]) -> Option
 }
 
 /// The spec called `name`, which may be `container|subcommand`, ignoring case.
-pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
+pub fn find(name: &[u8]) -> Option<&'static Spec> {
     match memchr::memchr(b'|', name) {
         None => lookup(name),
         Some(bar) => lookup_subcommand(lookup(&name[..bar])?, &name[bar + 1..]),
@@ -149,13 +149,13 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
 }
 
 /// Like [`lookup_spec`], but also finds the internal requests, which only nodes may send.
-pub(crate) fn lookup_internal(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
+pub fn lookup_internal(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
     super::txn::specs::internal_spec(args[0]).map_or_else(|| lookup_spec(args), Ok)
 }
 
 /// The spec that a request names, which is the subcommand's if there is one. Does not check the
 /// arity.
-pub(crate) fn lookup_spec(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
+pub fn lookup_spec(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
     let spec = args.first().and_then(|name| lookup(name)).ok_or(LookupError::UnknownCommand)?;
     match args.get(1) {
         Some(name) if !spec.subcommands.is_empty() => {
@@ -238,10 +238,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::command::spec::docs::{Arg, ArgKind, syntax};
-    use crate::command::spec::flags::{Access, Flag};
-    use crate::command::spec::handler::SessionCommand;
-    use crate::command::spec::keyspec::{KeySpec, NoKeysError};
+    use crate::spec::docs::{Arg, ArgKind, syntax};
+    use crate::spec::flags::{Access, Flag};
+    use crate::spec::handler::SessionCommand;
+    use crate::spec::keyspec::{KeySpec, NoKeysError};
 
     fn all() -> impl Iterator<Item = &'static Spec> {
         specs().iter().flat_map(|entry| std::iter::once(entry).chain(entry.subcommands))

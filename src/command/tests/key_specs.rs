@@ -8,22 +8,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, UnixMs};
-use crate::command::key::database::KeyRewrite;
-use crate::command::key::sort::pattern_option;
-use crate::command::spec::docs::{Arg, ArgKind};
-use crate::command::spec::flags::{Access, AccessFlags, Flag};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::{self, key_access::for_each_key};
-use crate::rdb::value::RdbValue;
-use crate::rdb::{Dialect, payload};
-use crate::resp::reply::Protocol;
-use crate::ring::database::{Database, name_of};
-use crate::ring::key_placement::KeyPlacement;
-use crate::value::entry::Entry;
-use crate::value::view::{KeyReader, KeyView};
+use crate::key::database::KeyRewrite;
+use crate::key::sort::pattern_option;
+use crate::spec::docs::{Arg, ArgKind};
+use crate::spec::flags::{Access, AccessFlags, Flag};
+use crate::spec::{ExecKind, Spec};
+use crate::table::{self, key_access::for_each_key};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_rdb::value::RdbValue;
+use kvorum_rdb::{Dialect, payload};
+use kvorum_resp::reply::Protocol;
+use kvorum_ring::database::{Database, name_of};
+use kvorum_ring::key_placement::KeyPlacement;
+use kvorum_value::entry::Entry;
+use kvorum_value::view::{KeyReader, KeyView};
 
 use super::model::{call_handler, split_args};
 

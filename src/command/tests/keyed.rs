@@ -5,16 +5,16 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use crate::base::limits::VALUE_SIZE_MAX;
-use crate::base::time::UnixMs;
-use crate::command::key::{dump, expiry, object};
-use crate::command::spec::CommandFn;
-use crate::command::string::{bitmap, bitmap_field, compare, counter, hyperloglog, lcs, range};
-use crate::command::{key, string};
-use crate::resp::reply::Protocol;
-use crate::value::compressed::PackedBytes;
-use crate::value::mutation::{Amount, Expire, Mutation};
-use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue};
+use crate::key::{dump, expiry, object};
+use crate::spec::CommandFn;
+use crate::string::{bitmap, bitmap_field, compare, counter, hyperloglog, lcs, range};
+use crate::{key, string};
+use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_base::time::UnixMs;
+use kvorum_resp::reply::Protocol;
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::mutation::{Amount, Expire, Mutation};
+use kvorum_value::view::{KeyReader, KeyView, ValueKind, ViewValue};
 
 use super::model::{Model, invoke, run, split_args};
 

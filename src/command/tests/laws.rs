@@ -17,18 +17,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::Actor;
-use crate::base::rng::SplitMix64;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::tests::laws::scaled_case_count;
-use crate::command::spec::{CommandFn, ExecKind};
-use crate::command::table;
-use crate::resp::reply::{Protocol, Reply};
-use crate::value::element::Element;
-use crate::value::entry::Entry;
-use crate::value::mutation::Mutation;
-use crate::value::record::{decode, encode_write};
-use crate::value::view::{KeyReader, KeyView, ValueKind};
+use crate::spec::{CommandFn, ExecKind};
+use crate::table;
+use kvorum_base::id::Actor;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::tests::laws::scaled_case_count;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_value::element::Element;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::record::{decode, encode_write};
+use kvorum_value::view::{KeyReader, KeyView, ValueKind};
 
 use super::model::{Model, invoke_with_random};
 

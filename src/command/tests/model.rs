@@ -8,31 +8,31 @@ use std::collections::HashMap;
 
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::command::key::object;
-use crate::command::spec;
-use crate::command::spec::event::KeyMutation;
-use crate::command::spec::{CommandContext, CommandFn};
-use crate::command::table;
-use crate::resp::reply::{Protocol, Reply};
-use crate::value::collection_view::CollectionView;
-use crate::value::compressed::PackedBytes;
-use crate::value::element::Element;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, Edit, Expire, Mutation};
-use crate::value::number::{add_amounts, format_amount, parse_float};
-use crate::value::view::{ColdMisses, KeyReader, KeyView, ValueKind, ViewValue};
+use crate::key::object;
+use crate::spec;
+use crate::spec::event::KeyMutation;
+use crate::spec::{CommandContext, CommandFn};
+use crate::table;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::element::Element;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Amount, Edit, Expire, Mutation};
+use kvorum_value::number::{add_amounts, format_amount, parse_float};
+use kvorum_value::view::{ColdMisses, KeyReader, KeyView, ValueKind, ViewValue};
 
 /// Runs a command line and returns its reply as text.
-pub(in crate::command) fn run(model: &mut Model, line: &str) -> String {
+pub(crate) fn run(model: &mut Model, line: &str) -> String {
     let request = split_args(line);
     let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     String::from_utf8(model.run(&request)).expect("text")
 }
 
 /// The handler of the command that a line starts with.
-pub(in crate::command) fn handler_for(line: &str) -> CommandFn {
+pub(crate) fn handler_for(line: &str) -> CommandFn {
     let name = line.split(' ').next().expect("a name");
     match table::lookup(name.as_bytes()).expect("a command").run {
         spec::ExecKind::Slot(handler) => handler,
@@ -87,7 +87,7 @@ fn exec_for(name: &str) -> ModelExec {
 
 /// Calls a handler and returns its reply and mutations, without applying them. Asserts the
 /// invariants of every command: exactly one reply, and no mutation with an error.
-pub(in crate::command) fn invoke<'a>(
+pub(crate) fn invoke<'a>(
     views: &dyn KeyReader,
     now: UnixMs,
     protocol: Protocol,
@@ -120,7 +120,7 @@ impl KeyReader for ColdViews<'_> {
 
 /// Like `invoke`, with a given random number. A handler first meets a cold value as an empty one,
 /// and must not panic then.
-pub(in crate::command) fn invoke_with_random<'a>(
+pub(crate) fn invoke_with_random<'a>(
     views: &dyn KeyReader,
     now: UnixMs,
     random: u64,
@@ -223,7 +223,7 @@ impl ModelValue {
             Edit::SetAt { index, value } => all[*index] = Element::item(value.to_vec()),
             Edit::RemoveRange { index, count } => {
                 if zset {
-                    all.sort_by(crate::value::collection_view::compare_by_score);
+                    all.sort_by(kvorum_value::collection_view::compare_by_score);
                 }
                 all.drain(*index..index + count);
             }
@@ -232,12 +232,12 @@ impl ModelValue {
 }
 
 /// The model keyspace.
-pub(in crate::command) struct Model {
+pub(crate) struct Model {
     keys: HashMap<Vec<u8>, ModelValue>,
     /// The time of the next command.
-    pub(in crate::command) now: UnixMs,
+    pub(crate) now: UnixMs,
     /// The protocol of the replies.
-    pub(in crate::command) protocol: Protocol,
+    pub(crate) protocol: Protocol,
 }
 
 impl KeyReader for Model {
@@ -283,7 +283,7 @@ impl KeyReader for Model {
 
 impl Model {
     /// An empty keyspace in the year 2026.
-    pub(in crate::command) fn new() -> Model {
+    pub(crate) fn new() -> Model {
         Model { keys: HashMap::new(), now: UnixMs(1_790_000_000_000), protocol: Protocol::Resp2 }
     }
 
@@ -306,12 +306,12 @@ impl Model {
     }
 
     /// Applies a mutation as if a command had requested it.
-    pub(in crate::command) fn mutate(&mut self, key: &[u8], change: Mutation<'_>) {
+    pub(crate) fn mutate(&mut self, key: &[u8], change: Mutation<'_>) {
         self.apply(key, &change);
     }
 
     /// Runs a whole command, applies its mutations and returns its reply.
-    pub(in crate::command) fn run(&mut self, args: &[&[u8]]) -> Vec<u8> {
+    pub(crate) fn run(&mut self, args: &[&[u8]]) -> Vec<u8> {
         let name = String::from_utf8_lossy(args[0]).to_uppercase();
         if let Err(error) = table::resolve(args)
             && table::lookup(args[0]).is_some_and(|spec| spec.subcommands.is_empty())
@@ -463,7 +463,7 @@ pub(super) fn skip_reply(bytes: &[u8]) -> &[u8] {
 
 /// Splits a transcript line at spaces and unescapes `\\`, `\r`, `\n` and `\xNN`. `''` is the empty
 /// argument.
-pub(in crate::command) fn split_args(line: &str) -> Vec<Vec<u8>> {
+pub(crate) fn split_args(line: &str) -> Vec<Vec<u8>> {
     line.split(' ').map(|word| if word == "''" { Vec::new() } else { unescape(word) }).collect()
 }
 

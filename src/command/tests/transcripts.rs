@@ -8,7 +8,7 @@
 //! Hashes and sets are unordered and our order differs from Redis's, so replies that list them are
 //! compared sorted. So are scans and random samples of sorted sets.
 
-use crate::resp::reply::Protocol;
+use kvorum_resp::reply::Protocol;
 
 use super::model::{Model, skip_reply, split_args, unescape};
 

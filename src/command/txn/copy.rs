@@ -16,16 +16,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, NodeId};
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::command::spec::CommandContext;
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::entry::Entry;
-use crate::value::number::parse_strict_integer;
-use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
+use crate::spec::CommandContext;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::entry::Entry;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
 
 const WHOLE: u8 = 1;
 const OUTLINE: u8 = 2;

@@ -1,11 +1,11 @@
 //! Command specs of FUNCTION and FCALL. The libraries are stored in an internal key: see
 //! [`super::specs::FUNCTION`].
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Function, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::Flag;
+use crate::spec::handler::{Function, SessionCommand};
+use crate::spec::{ExecKind, Spec};
 
 use super::scripts::{
     EVAL_FLAGS, EVAL_RO_FLAGS, KEYS_AND_ARGS, READ_KEYS, READ_WRITE_KEYS, SCRIPTING,
@@ -125,7 +125,7 @@ const FUNCTION: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     function_spec(
         "fcall",
         -3,

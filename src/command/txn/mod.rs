@@ -34,9 +34,9 @@ use std::borrow::Cow;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::Digest;
-use crate::ring::database::Database;
-use crate::value::number::parse_strict_integer;
+use kvorum_base::hash::Digest;
+use kvorum_ring::database::Database;
+use kvorum_value::number::parse_strict_integer;
 
 use super::args::collection::SeenNames;
 use super::spec::Spec;
@@ -220,7 +220,7 @@ impl<'a> TxnRequest<'a> {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::table::resolve;
+    use crate::table::resolve;
 
     use super::*;
 

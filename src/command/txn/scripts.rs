@@ -1,12 +1,12 @@
 //! Command specs of the scripting commands. A script is routed as a transaction: see
 //! [`super::specs`].
 
-use crate::command::spec::common_args::{BY_SUBCOMMAND, KEYS};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::handler::{Script, SessionCommand};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::{BY_SUBCOMMAND, KEYS};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::handler::{Script, SessionCommand};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use Flag::{
     AllowBusy, Loading, Movablekeys, NoMandatoryKeys, Noscript, Readonly, SkipMonitor, Stale,
@@ -109,7 +109,7 @@ const SCRIPT: &[Spec] = &[
 ];
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     eval_spec("eval", Script::Eval, EVAL_FLAGS, "Runs a Lua script atomically")
         .keys(READ_WRITE_KEYS)
         .args(&[TEXT, KEYS_AND_ARGS[0], KEYS_AND_ARGS[1], KEYS_AND_ARGS[2]]),

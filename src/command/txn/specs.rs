@@ -1,12 +1,12 @@
 //! Command specs of the transaction commands, and of the internal requests that clients cannot
 //! send.
 
-use crate::command::spec::common_args::CONSTANT;
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::handler::{AtomicCommand, PeerQuery, SessionCommand, Transaction};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{ExecKind, Spec};
+use crate::spec::common_args::CONSTANT;
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::handler::{AtomicCommand, PeerQuery, SessionCommand, Transaction};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{ExecKind, Spec};
 
 use super::{copy, wake_up};
 
@@ -30,9 +30,10 @@ pub static ONE: Spec =
     Spec::new("kv.one", -3, ExecKind::Atomic(AtomicCommand::One)).flags(&[Write], &[]).keys(KEYS);
 
 /// A single command that may increase memory use.
-pub static ONE_GROWS: Spec = Spec::new("kv.one_grows", -3, ExecKind::Atomic(AtomicCommand::One))
-    .flags(&[Write, Denyoom], &[])
-    .keys(KEYS);
+pub(crate) static ONE_GROWS: Spec =
+    Spec::new("kv.one_grows", -3, ExecKind::Atomic(AtomicCommand::One))
+        .flags(&[Write, Denyoom], &[])
+        .keys(KEYS);
 
 const fn part_spec(name: &'static str, flags: &[Flag]) -> Spec {
     Spec::new(name, -3, ExecKind::Atomic(AtomicCommand::Exec)).flags(flags, &[]).keys(KEYS)
@@ -133,7 +134,7 @@ pub static SLOT_KEYS: Spec =
     Spec::new("kv.slotkeys", -3, ExecKind::Peer(PeerQuery::SlotKeys)).flags(&[Readonly], &[]);
 
 /// The spec of an internal request, by name.
-pub fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
+pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
     const ALL: [&Spec; 23] = [
         &EXEC,
         &GROW,
@@ -175,7 +176,7 @@ const fn txn_spec(
 }
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     txn_spec(
         "discard",
         Transaction::Discard,

@@ -6,9 +6,9 @@
 //!  kv.pin key id         what the id `$` or `+` of an XREAD means now
 //! ```
 
-use crate::command::spec::CommandContext;
-use crate::command::stream::read::pinned_id;
-use crate::value::view::ValueKind;
+use crate::spec::CommandContext;
+use crate::stream::read::pinned_id;
+use kvorum_value::view::ValueKind;
 
 fn await_kind(call: &mut CommandContext<'_, '_>, kind: ValueKind) {
     match call.views.peek(call.args[1]).filter(|view| view.kind == kind) {
@@ -18,12 +18,12 @@ fn await_kind(call: &mut CommandContext<'_, '_>, kind: ValueKind) {
 }
 
 /// The handler of `kv.await_list`.
-pub fn await_list(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn await_list(call: &mut CommandContext<'_, '_>) {
     await_kind(call, ValueKind::List);
 }
 
 /// The handler of `kv.await_zset`.
-pub fn await_zset(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn await_zset(call: &mut CommandContext<'_, '_>) {
     await_kind(call, ValueKind::Zset);
 }
 

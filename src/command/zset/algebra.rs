@@ -7,15 +7,15 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use crate::base::events::EventClass;
-use crate::command::set::algebra::{parse_limit, views_of};
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{KeyEvent, KeyEvents};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::collection_view::{CollectionView, compare_by_score};
-use crate::value::element::Element;
-use crate::value::view::{KeyView, ValueKind, WrongType};
+use crate::set::algebra::{parse_limit, views_of};
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{KeyEvent, KeyEvents};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::events::EventClass;
+use kvorum_value::collection_view::{CollectionView, compare_by_score};
+use kvorum_value::element::Element;
+use kvorum_value::view::{KeyView, ValueKind, WrongType};
 
 use super::range::store;
 use super::reply_members;
@@ -253,37 +253,37 @@ fn combine(
 }
 
 /// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`.
-pub fn zunion(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zunion(call: &mut CommandContext<'_, '_>) {
     combine(call, "zunion", ZsetOperation::Union, None);
 }
 
 /// `ZINTER numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`.
-pub fn zinter(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zinter(call: &mut CommandContext<'_, '_>) {
     combine(call, "zinter", ZsetOperation::Inter, None);
 }
 
 /// `ZDIFF numkeys key [key …] [WITHSCORES]`.
-pub fn zdiff(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zdiff(call: &mut CommandContext<'_, '_>) {
     combine(call, "zdiff", ZsetOperation::Diff, None);
 }
 
 /// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`.
-pub fn zunionstore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zunionstore(call: &mut CommandContext<'_, '_>) {
     combine(call, "zunionstore", ZsetOperation::Union, Some(ZUNIONSTORE));
 }
 
 /// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`.
-pub fn zinterstore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zinterstore(call: &mut CommandContext<'_, '_>) {
     combine(call, "zinterstore", ZsetOperation::Inter, Some(ZINTERSTORE));
 }
 
 /// `ZDIFFSTORE destination numkeys key [key …]`.
-pub fn zdiffstore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zdiffstore(call: &mut CommandContext<'_, '_>) {
     combine(call, "zdiffstore", ZsetOperation::Diff, Some(ZDIFFSTORE));
 }
 
 /// `ZINTERCARD numkeys key [key …] [LIMIT limit]`.
-pub fn zintercard(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zintercard(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (keys, words) = split_numkeys(call.args, 1, "zintercard")?;
         let views = views_of(call, keys, INPUT_KINDS)?;

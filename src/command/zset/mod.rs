@@ -7,7 +7,7 @@
 //! A ZADD that repeats a member's current score is still a write, so that the member survives a
 //! concurrent ZREM.
 
-pub mod algebra;
+pub(crate) mod algebra;
 pub mod pop;
 pub mod range;
 pub mod score;
@@ -20,12 +20,12 @@ use std::collections::HashMap;
 
 use smallvec::SmallVec;
 
-use crate::base::events::EventClass;
-use crate::resp::reply::{Protocol, Reply};
-use crate::value::element::Element;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::number::difference;
-use crate::value::view::ValueKind;
+use kvorum_base::events::EventClass;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Amount, Edit, Mutation};
+use kvorum_value::number::difference;
+use kvorum_value::view::ValueKind;
 
 use super::args::collection::{self, elements, parse_sample_count, sample_indices};
 use super::spec::CommandContext;
@@ -188,12 +188,12 @@ impl<'a> PendingScores<'a> {
 }
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member …]`.
-pub fn zadd(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zadd(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| add(call, false));
 }
 
 /// `ZINCRBY key increment member`.
-pub fn zincrby(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zincrby(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| add(call, true));
 }
 
@@ -257,12 +257,12 @@ pub(super) fn update_scores<'a>(
 }
 
 /// `ZREM key member [member …]`.
-pub fn zrem(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrem(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| collection::remove_named(call, ValueKind::Zset, ZREM));
 }
 
 /// `ZCARD key`.
-pub fn zcard(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zcard(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| collection::reply_len(call, ValueKind::Zset));
 }
 
@@ -274,7 +274,7 @@ fn reply_score(reply: &mut Reply, score: Option<f64>) {
 }
 
 /// `ZSCORE key member`.
-pub fn zscore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zscore(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Zset)?;
@@ -284,7 +284,7 @@ pub fn zscore(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `ZMSCORE key member [member …]`.
-pub fn zmscore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zmscore(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Zset)?;
@@ -296,12 +296,12 @@ pub fn zmscore(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `ZRANK key member [WITHSCORE]`.
-pub fn zrank(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrank(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| rank(call, "zrank", false));
 }
 
 /// `ZREVRANK key member [WITHSCORE]`.
-pub fn zrevrank(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrevrank(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| rank(call, "zrevrank", true));
 }
 
@@ -339,7 +339,7 @@ fn rank<'a>(
 }
 
 /// `ZRANDMEMBER key [count [WITHSCORES]]`.
-pub fn zrandmember(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrandmember(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let Some(count) = call.args.get(2) else { return reply_random_member(call) };
         let count = parse_sample_count(count)?;

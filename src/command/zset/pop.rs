@@ -3,23 +3,23 @@
 //!
 //! The handlers of BZPOPMIN, BZPOPMAX and BZMPOP make one non-blocking attempt. If none of the keys
 //! has a member, they reply null and change nothing, and the node blocks the request
-//! ([`crate::command::args::blocking`]).
+//! ([`crate::args::blocking`]).
 
 use std::ops::Range;
 
-use crate::base::events::EventClass;
-use crate::command::args::blocking::parse_timeout;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{KeyEvent, KeyEvents};
-use crate::command::spec::parse::is_keyword;
-use crate::resp::reply::Protocol;
-use crate::ring::database::name_of;
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::number::parse_strict_integer;
-use crate::value::view::{KeyView, ValueKind};
+use crate::args::blocking::parse_timeout;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{KeyEvent, KeyEvents};
+use crate::spec::parse::is_keyword;
+use kvorum_base::events::EventClass;
+use kvorum_resp::reply::Protocol;
+use kvorum_ring::database::name_of;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::{KeyView, ValueKind};
 
 use super::range::removal;
 
@@ -116,12 +116,12 @@ fn first_existing<'a, 'r>(
 }
 
 /// `ZPOPMIN key [count]`.
-pub fn zpopmin(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zpopmin(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop(call, ZsetEnd::Min));
 }
 
 /// `ZPOPMAX key [count]`.
-pub fn zpopmax(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zpopmax(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop(call, ZsetEnd::Max));
 }
 
@@ -192,12 +192,12 @@ fn parse_positive(text: &[u8]) -> Option<usize> {
 }
 
 /// `ZMPOP numkeys key [key …] MIN | MAX [COUNT count]`.
-pub fn zmpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zmpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| ZmpopArgs::parse(&call.args[1..])?.pop_from_first(call));
 }
 
 /// `BZMPOP timeout numkeys key [key …] MIN | MAX [COUNT count]`: the non-blocking attempt.
-pub fn bzmpop(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bzmpop(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let zmpop_args = ZmpopArgs::parse(&call.args[2..])?;
         parse_timeout(call.args[1], call.now)?;
@@ -206,12 +206,12 @@ pub fn bzmpop(call: &mut CommandContext<'_, '_>) {
 }
 
 /// `BZPOPMIN key [key …] timeout`: the non-blocking attempt.
-pub fn bzpopmin(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bzpopmin(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop_first(call, ZsetEnd::Min));
 }
 
 /// `BZPOPMAX key [key …] timeout`: the non-blocking attempt.
-pub fn bzpopmax(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn bzpopmax(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| pop_first(call, ZsetEnd::Max));
 }
 

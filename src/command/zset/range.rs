@@ -6,17 +6,17 @@
 
 use std::ops::Range;
 
-use crate::base::events::EventClass;
-use crate::command::args::collection::elements;
-use crate::command::spec::CommandContext;
-use crate::command::spec::error::{CommandError, reply_or_error};
-use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::value::collection_view::CollectionView;
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::range_removal::REMOVED_MIN;
-use crate::value::view::ValueKind;
+use crate::args::collection::elements;
+use crate::spec::CommandContext;
+use crate::spec::error::{CommandError, reply_or_error};
+use crate::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::spec::parse::{is_keyword, parse_i64};
+use kvorum_base::events::EventClass;
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::range_removal::REMOVED_MIN;
+use kvorum_value::view::ValueKind;
 
 use super::reply_members;
 use super::score::{LexRange, ScoreRange};
@@ -177,38 +177,38 @@ fn range(call: &mut CommandContext<'_, '_>, variant: RangeVariant) {
 }
 
 /// `ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
-pub fn zrange(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrange(call: &mut CommandContext<'_, '_>) {
     range(call, ZRANGE_VARIANT);
 }
 
 /// `ZREVRANGE key start stop [WITHSCORES]`.
-pub fn zrevrange(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrevrange(call: &mut CommandContext<'_, '_>) {
     range(call, RangeVariant::of(RangeBy::Rank, true));
 }
 
 /// `ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]`.
-pub fn zrangebyscore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrangebyscore(call: &mut CommandContext<'_, '_>) {
     range(call, RangeVariant::of(RangeBy::Score, false));
 }
 
 /// `ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]`.
-pub fn zrevrangebyscore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrevrangebyscore(call: &mut CommandContext<'_, '_>) {
     range(call, RangeVariant::of(RangeBy::Score, true));
 }
 
 /// `ZRANGEBYLEX key min max [LIMIT offset count]`.
-pub fn zrangebylex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrangebylex(call: &mut CommandContext<'_, '_>) {
     range(call, RangeVariant::of(RangeBy::Lex, false));
 }
 
 /// `ZREVRANGEBYLEX key max min [LIMIT offset count]`.
-pub fn zrevrangebylex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrevrangebylex(call: &mut CommandContext<'_, '_>) {
     range(call, RangeVariant::of(RangeBy::Lex, true));
 }
 
 /// `ZRANGESTORE dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: replaces dst,
 /// including its TTL. An empty range deletes it.
-pub fn zrangestore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zrangestore(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (target, source) = (call.args[1], call.args[2]);
         let query = RangeQuery::parse(&call.args[3..], ZRANGESTORE_VARIANT)?;
@@ -229,7 +229,7 @@ pub fn copied_size(args: &[&[u8]], source: &CollectionView<'_>) -> usize {
 }
 
 /// Replaces `target` with the members and replies with their number.
-pub(in crate::command) fn store<'a>(
+pub(crate) fn store<'a>(
     call: &mut CommandContext<'a, '_>,
     target: &'a [u8],
     members: Vec<Element<'a>>,
@@ -253,12 +253,12 @@ fn count(call: &mut CommandContext<'_, '_>, by: RangeBy) {
 }
 
 /// `ZCOUNT key min max`.
-pub fn zcount(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zcount(call: &mut CommandContext<'_, '_>) {
     count(call, RangeBy::Score);
 }
 
 /// `ZLEXCOUNT key min max`.
-pub fn zlexcount(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zlexcount(call: &mut CommandContext<'_, '_>) {
     count(call, RangeBy::Lex);
 }
 
@@ -273,7 +273,7 @@ pub(super) fn removal<'a>(
     if ranks.len() == fields.len() {
         return Some(Mutation::Delete);
     }
-    if ranks.len() >= REMOVED_MIN {
+    if ranks.len() >= REMOVED_MIN.get() {
         let range = Edit::RemoveRange { index: ranks.start, count: ranks.len() };
         return Some(Mutation::edit_one(ValueKind::Zset, range));
     }
@@ -295,16 +295,16 @@ fn remove(call: &mut CommandContext<'_, '_>, by: RangeBy, events: KeyEvents) {
 }
 
 /// `ZREMRANGEBYRANK key start stop`.
-pub fn zremrangebyrank(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zremrangebyrank(call: &mut CommandContext<'_, '_>) {
     remove(call, RangeBy::Rank, BY_RANK);
 }
 
 /// `ZREMRANGEBYSCORE key min max`.
-pub fn zremrangebyscore(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zremrangebyscore(call: &mut CommandContext<'_, '_>) {
     remove(call, RangeBy::Score, BY_SCORE);
 }
 
 /// `ZREMRANGEBYLEX key min max`.
-pub fn zremrangebylex(call: &mut CommandContext<'_, '_>) {
+pub(crate) fn zremrangebylex(call: &mut CommandContext<'_, '_>) {
     remove(call, RangeBy::Lex, BY_LEX);
 }

@@ -11,16 +11,16 @@
 
 use std::ops::Range;
 
-use crate::command::spec::error::CommandError;
-use crate::value::collection_view::CollectionView;
+use crate::spec::error::CommandError;
+use kvorum_value::collection_view::CollectionView;
 
 /// Parses a score or a weight.
-pub(in crate::command) fn parse_double(text: &[u8]) -> Option<f64> {
+pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     strtod(text).filter(|read| read.in_range).map(|read| read.value)
 }
 
 /// Parses a score, or fails with Redis's error.
-pub(crate) fn parse_score<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
+pub fn parse_score<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
     parse_double(text).ok_or(CommandError::NotFloat)
 }
 

@@ -1,12 +1,12 @@
 //! Command specs of the sorted set commands.
 
-use crate::command::args::element_scan;
-use crate::command::spec::common_args::{CONSTANT, KEY};
-use crate::command::spec::docs::{Arg, CommandGroup};
-use crate::command::spec::flags::{Access, AclCategory, Flag};
-use crate::command::spec::keyspec::KeySpec;
-use crate::command::spec::{CommandFn, ExecKind, Spec};
-use crate::command::zset;
+use crate::args::element_scan;
+use crate::spec::common_args::{CONSTANT, KEY};
+use crate::spec::docs::{Arg, CommandGroup};
+use crate::spec::flags::{Access, AclCategory, Flag};
+use crate::spec::keyspec::KeySpec;
+use crate::spec::{CommandFn, ExecKind, Spec};
+use crate::zset;
 
 use super::{algebra, pop, range};
 
@@ -103,9 +103,9 @@ const INTER: &str = "O(N*K)+O(M*log(M)), N members of the smallest of K inputs a
 const DIFF: &str = "O(N*K)+O(M*log(M)), N members of the first of K inputs and M in the result";
 
 /// The command specs.
-pub const SPECS: &[Spec] = &[
+pub(crate) const SPECS: &[Spec] = &[
     zset_spec("zadd", -4, &[Write, Denyoom, Fast, Blind], zset::zadd)
-        .blind_unless(crate::command::spec::common_args::zadd_reads_old_value)
+        .blind_unless(crate::spec::common_args::zadd_reads_old_value)
         .keys(&[KeySpec::at(1, &[Rw, Update])])
         .docs(
             CommandGroup::SortedSet,

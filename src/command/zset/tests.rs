@@ -6,19 +6,17 @@ use std::collections::BTreeSet;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table;
-use crate::command::tests::model::{
-    Model, handler_for, invoke, invoke_with_random, run, split_args,
-};
-use crate::resp::double;
-use crate::resp::reply::Protocol;
-use crate::value::element::Element;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::view::{KeyReader, KeyView, ValueKind};
+use crate::spec::{ExecKind, Spec};
+use crate::table;
+use crate::tests::model::{Model, handler_for, invoke, invoke_with_random, run, split_args};
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_resp::double;
+use kvorum_resp::reply::Protocol;
+use kvorum_value::element::Element;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Amount, Edit, Mutation};
+use kvorum_value::view::{KeyReader, KeyView, ValueKind};
 
 /// Runs a command line and returns its reply with line ends replaced by spaces.
 fn reply_line(model: &mut Model, line: &str) -> String {

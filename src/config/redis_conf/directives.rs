@@ -1,8 +1,8 @@
 //! What each directive of Redis 6 to 8 and Valkey means here. docs/configuration.md has the same
 //! table.
 
-use crate::config::descriptor::find_setting;
-use crate::config::tuning::TUNING;
+use crate::descriptor::find_setting;
+use crate::tuning::TUNING;
 
 use DirectiveKind::{
     DataFile, Enables, Ignored, Refused, Remarked, Replication, Setting, Switch, Translated, User,
@@ -78,7 +78,7 @@ const SPECIAL: &[(&str, DirectiveKind)] = &[
     ("min-slaves-to-write", Remarked("--w sets how many copies a write needs")),
 ];
 
-/// Ignored directives, beside the [tuning parameters](crate::config::tuning).
+/// Ignored directives, beside the [tuning parameters](crate::tuning).
 const IGNORED: &str = "always-show-logo aof_rewrite_cpulist \
     bgsave-cpulist bgsave_cpulist bind-source-addr bio-cpulist bio_cpulist crash-log-enabled \
     crash-memcheck-enabled disable-thp dual-channel-replication-enabled enable-debug-command \

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use crate::config::descriptor::SettingDescriptor;
+use crate::descriptor::SettingDescriptor;
 
 use super::PATH_SETTINGS;
 use super::directives::setting_of;
@@ -13,7 +13,7 @@ use super::syntax::{lines, quote};
 use super::users::password_hash;
 
 /// `text`, the content of the file at `path`, with these values.
-pub(in crate::config) fn with_values<'a>(
+pub(crate) fn with_values<'a>(
     path: &Path,
     text: &str,
     values: &[(&'a SettingDescriptor, String)],

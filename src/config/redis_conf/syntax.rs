@@ -7,9 +7,9 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::config::encoding::CommentedText;
-use crate::config::error::{ConfigError, SettingSource};
-use crate::resp::inline::{self, ArgRanges};
+use crate::encoding::CommentedText;
+use crate::error::{ConfigError, SettingSource};
+use kvorum_resp::inline::{self, ArgRanges};
 
 /// Maximum nesting of includes, which also ends a cycle.
 const INCLUDE_DEPTH_MAX: usize = 16;

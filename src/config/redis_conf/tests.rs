@@ -10,10 +10,10 @@ use super::rewrite::with_values;
 use super::syntax::quote;
 use super::users::password_hash;
 use super::*;
-use crate::config::descriptor::server_command;
-use crate::config::secret::Secret;
-use crate::config::settings::Settings;
-use crate::config::source::SettingSources;
+use crate::descriptor::server_command;
+use crate::secret::Secret;
+use crate::settings::Settings;
+use crate::source::SettingSources;
 
 /// A directory for a `redis.conf` and its includes.
 struct ConfDir(TempDir);

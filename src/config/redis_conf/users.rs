@@ -7,7 +7,7 @@ use std::fmt::Write;
 
 use sha2::{Digest, Sha256};
 
-use crate::config::error::ConfigError;
+use crate::error::ConfigError;
 
 use super::syntax::Directive;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use super::*;
-use crate::config::descriptor::server_command;
-use crate::config::error::ConfigError;
-use crate::config::source::SettingSources;
+use crate::descriptor::server_command;
+use crate::error::ConfigError;
+use crate::source::SettingSources;
 
 /// Reads settings from flags and environment variables.
 fn read(flags: &[&str], variables: &[(&str, &str)]) -> Result<Settings, ConfigError> {
@@ -543,7 +543,9 @@ fn a_child_reads_the_same_settings() {
 fn settings_of_a_released_version_mean_the_same() {
     for version in ["056c764", "32b84df", "7fadfef4", "5e1c5cde"] {
         let root = env!("CARGO_MANIFEST_DIR");
-        assert_settings_mean_the_same(&format!("{root}/tests/released/{version}/settings.toml"));
+        assert_settings_mean_the_same(&format!(
+            "{root}/../../tests/released/{version}/settings.toml"
+        ));
     }
 }
 

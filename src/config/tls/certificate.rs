@@ -13,17 +13,17 @@ const ALTERNATIVE_NAMES_ID: &[u8] = &[0x55, 0x1D, 0x11];
 
 /// What a certificate says about itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct CertificateInfo {
+pub struct CertificateInfo {
     /// Whether it is of X.509 version 1, which has no extensions.
     pub(crate) is_version_1: bool,
     /// The start of its validity, in seconds since 1970.
-    pub(crate) not_before_s: i64,
+    pub not_before_s: i64,
     /// The end of its validity.
-    pub(crate) not_after_s: i64,
+    pub not_after_s: i64,
     /// The subject's common name, if it has exactly one.
-    pub(crate) common_name: Option<Vec<u8>>,
+    pub common_name: Option<Vec<u8>>,
     /// Whether it has subject alternative names.
-    pub(crate) has_alternative_names: bool,
+    pub has_alternative_names: bool,
     /// The content of its signature's `AlgorithmIdentifier`.
     pub(super) signature_algorithm: Vec<u8>,
     /// The same for its public key.
@@ -66,7 +66,7 @@ impl<'a> DerReader<'a> {
 
 impl CertificateInfo {
     /// `None` if `der` is not a certificate.
-    pub(crate) fn parse(der: &[u8]) -> Option<CertificateInfo> {
+    pub fn parse(der: &[u8]) -> Option<CertificateInfo> {
         let mut fields = DerReader(der).next(SEQUENCE)?.next(SEQUENCE)?;
         let is_version_1 = fields.next(VERSION).is_none();
         let [_serial, algorithm, _issuer, mut validity, subject, key] =

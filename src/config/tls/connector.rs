@@ -11,16 +11,17 @@ use super::files::client_config;
 
 /// How to connect to TLS ports.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TlsConnector {
-    pub(crate) settings: TlsSettings,
+pub struct TlsConnector {
+    /// The settings that it was built from.
+    pub settings: TlsSettings,
     /// The name that replaces the host's in the check of its certificate.
-    pub(crate) server_name: Option<String>,
+    pub server_name: Option<String>,
 }
 
 impl TlsConnector {
     /// The TLS state for a new connection to `host`. The files are read each time, because an
     /// import or a node that waits to join may outlive a certificate.
-    pub(crate) fn connection_to(&self, host: &str) -> io::Result<ClientConnection> {
+    pub fn connection_to(&self, host: &str) -> io::Result<ClientConnection> {
         let config =
             client_config(&self.settings).map_err(|why| io::Error::other(format!("TLS: {why}")))?;
         let name = self.server_name.as_deref().unwrap_or(host);

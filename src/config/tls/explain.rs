@@ -7,7 +7,7 @@ use rustls::{AlertDescription, CertificateError, Error};
 use super::unsupported::UnsupportedCertificate;
 
 /// Rewords an error from TLS. `other` is the other end: "client", "server" or "peer".
-pub(crate) fn explain(error: io::Error, other: &str) -> io::Error {
+pub fn explain(error: io::Error, other: &str) -> io::Error {
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) else {
         return error;
     };

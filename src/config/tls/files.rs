@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 
-use crate::config::encoding::read_without_marks;
+use crate::encoding::read_without_marks;
 
 use super::certificate::CertificateInfo;
 use super::peer::{self, CERTIFICATE_PROTOCOL, PeerTlsConfig};
@@ -188,13 +188,13 @@ fn root_store(files: &[PemFile]) -> Result<Arc<RootCertStore>, String> {
 }
 
 #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds without cmake")]
-pub(in crate::config) fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
 /// The content of all files that a TLS listener needs. Equal content gives an equal configuration.
 #[derive(PartialEq, Eq)]
-pub(crate) struct ServerFiles {
+pub struct ServerFiles {
     identity: IdentityFiles,
     /// What the node presents when it connects to a peer; `None` without `tls-cluster`.
     peer_identity: Option<IdentityFiles>,
@@ -202,7 +202,8 @@ pub(crate) struct ServerFiles {
 }
 
 impl ServerFiles {
-    pub(crate) fn read(settings: &TlsSettings) -> Result<ServerFiles, String> {
+    /// Reads the files that `settings` name.
+    pub fn read(settings: &TlsSettings) -> Result<ServerFiles, String> {
         let (Some(chain), Some(key)) = (&settings.cert_file, &settings.key_file) else {
             return Err("TLS needs tls-cert-file and tls-key-file".to_owned());
         };
@@ -216,7 +217,7 @@ impl ServerFiles {
 
     /// Fails if peers or clients must present certificates that rustls cannot accept. Returns a
     /// warning if that may hold for some of them.
-    pub(crate) fn check_supported(&self, settings: &TlsSettings) -> Result<Option<String>, String> {
+    pub fn check_supported(&self, settings: &TlsSettings) -> Result<Option<String>, String> {
         let own = self.identity.chain.certificates()?.swap_remove(0);
         let (mut warning, mut has_usable_key, mut trusts_only_itself) = (None, false, true);
         for file in &self.authorities {
@@ -248,7 +249,7 @@ impl ServerFiles {
     }
 
     /// The configuration of the links between nodes; `None` without `tls-cluster`.
-    pub(crate) fn build_for_peers(&self) -> Result<Option<PeerTlsConfig>, String> {
+    pub fn build_for_peers(&self) -> Result<Option<PeerTlsConfig>, String> {
         let Some(as_initiator) = &self.peer_identity else { return Ok(None) };
         let roots = root_store(&self.authorities)
             .map_err(|_| "tls-cluster needs a certificate authority; set tls-ca-cert-file")?;
@@ -261,10 +262,7 @@ impl ServerFiles {
     }
 
     /// The listener's configuration, and what its certificate says.
-    pub(crate) fn build(
-        &self,
-        settings: &TlsSettings,
-    ) -> Result<(ServerConfig, CertificateInfo), String> {
+    pub fn build(&self, settings: &TlsSettings) -> Result<(ServerConfig, CertificateInfo), String> {
         let verifier = match settings.auth_clients {
             ClientAuth::Off => WebPkiClientVerifier::no_client_auth(),
             auth => {

@@ -1,10 +1,10 @@
 //! The `tls-*` settings, and the rustls configurations that they describe.
 
-pub(crate) mod certificate;
-pub(crate) mod connector;
-pub(crate) mod explain;
-pub(crate) mod files;
-pub(crate) mod peer;
+pub mod certificate;
+pub mod connector;
+pub mod explain;
+pub mod files;
+pub mod peer;
 mod unsupported;
 
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ pub struct TlsSettings {
 
 impl TlsSettings {
     /// Whether the node uses its certificate.
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.port != 0 || self.is_for_peers
     }
 }
@@ -64,7 +64,8 @@ pub enum PeerEncryption {
 }
 
 impl PeerEncryption {
-    pub(crate) fn name(self) -> &'static str {
+    /// The keyword in the settings.
+    pub fn name(self) -> &'static str {
         match self {
             PeerEncryption::Off => "off",
             PeerEncryption::Prefer => "prefer",

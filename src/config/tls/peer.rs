@@ -24,24 +24,26 @@ use rustls::{
 use super::files::provider;
 
 /// The ALPN name by which an initiator asks for a temporary key.
-pub(crate) const TEMPORARY_KEY_PROTOCOL: &[u8] = b"kvorum-peer-key";
+pub const TEMPORARY_KEY_PROTOCOL: &[u8] = b"kvorum-peer-key";
 
 /// The ALPN name by which an initiator asks for certificates.
-pub(crate) const CERTIFICATE_PROTOCOL: &[u8] = b"kvorum-peer-x509";
+pub const CERTIFICATE_PROTOCOL: &[u8] = b"kvorum-peer-x509";
 
 /// What precedes the 32 random bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
 const ED25519_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// The configurations for both ends of one kind of link.
 #[derive(Clone, Debug)]
-pub(crate) struct PeerTlsConfig {
-    pub(crate) acceptor: Arc<ServerConfig>,
-    pub(crate) initiator: Arc<ClientConfig>,
+pub struct PeerTlsConfig {
+    /// For links that peers open.
+    pub acceptor: Arc<ServerConfig>,
+    /// For links that this node opens.
+    pub initiator: Arc<ClientConfig>,
 }
 
 impl PeerTlsConfig {
     /// With a new key, which is never stored.
-    pub(crate) fn with_temporary_key() -> Result<PeerTlsConfig, Error> {
+    pub fn with_temporary_key() -> Result<PeerTlsConfig, Error> {
         let (provider, mut seed) = (provider(), [0; 32]);
         provider.secure_random.fill(&mut seed)?;
         let key = PrivatePkcs8KeyDer::from([ED25519_PREFIX, &seed].concat());

@@ -1,18 +1,16 @@
 //! Tests of quorum operations, response by response.
 
-use crate::base::hash::Digest;
-use crate::base::id::{Actor, NodeId};
-use crate::base::time::{Dot, Hlc};
-use crate::causality::context::CausalContext;
-use crate::causality::summary::{EntrySummary, ObservedEntry};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_causality::context::CausalContext;
+use kvorum_causality::summary::{EntrySummary, ObservedEntry};
 
-use crate::coordinator::context_check::RETRIES_MAX;
-use crate::coordinator::operation::{
-    Effect, KeySnapshots, QuorumOperation, ReplicaRequest, ReplicaResponse,
-};
-use crate::coordinator::quorum::{Quorum, QuorumOverride};
-use crate::coordinator::quorum_round::Revision;
-use crate::coordinator::sloppy_quorum::{Fallback, Fallbacks, QuorumPlan};
+use crate::context_check::RETRIES_MAX;
+use crate::operation::{Effect, KeySnapshots, QuorumOperation, ReplicaRequest, ReplicaResponse};
+use crate::quorum::{Quorum, QuorumOverride};
+use crate::quorum_round::Revision;
+use crate::sloppy_quorum::{Fallback, Fallbacks, QuorumPlan};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

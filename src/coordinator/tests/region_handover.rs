@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
-use crate::coordinator::region_handover::{
+use crate::region_handover::{
     RegionAccess, RegionHandover, RegionTarget, RegionView, VnodeSituation,
 };
-use crate::coordinator::region_report::RegionRole::{Claiming, Idle, Preempting, Serving};
-use crate::coordinator::region_report::{RegionReport, RegionRole, VnodeStanding};
+use crate::region_report::RegionRole::{Claiming, Idle, Preempting, Serving};
+use crate::region_report::{RegionReport, RegionRole, VnodeStanding};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
 
 /// Decides with these roles of n2 and n3, and returns the role of n1.
 fn decide(handover: &mut RegionHandover, is_candidate: bool, roles: &[RegionRole]) -> RegionRole {

@@ -10,15 +10,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::hash::Digest;
-use crate::base::id::NodeId;
-use crate::causality::summary::ObservedEntry;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::NodeId;
+use kvorum_causality::summary::ObservedEntry;
 
 use super::linearizability::{HistoryOp, RegisterOp, is_linearizable};
-use crate::coordinator::operation::{self, Effect, KeySnapshots, QuorumOperation, ReplicaRequest};
-use crate::coordinator::quorum::{EffectiveQuorum, Quorum, QuorumOverride};
-use crate::coordinator::quorum_round::{JointQuorum, QuorumFailure};
-use crate::coordinator::sloppy_quorum::{Fallbacks, QuorumPlan};
+use crate::operation::{self, Effect, KeySnapshots, QuorumOperation, ReplicaRequest};
+use crate::quorum::{EffectiveQuorum, Quorum, QuorumOverride};
+use crate::quorum_round::{JointQuorum, QuorumFailure};
+use crate::sloppy_quorum::{Fallbacks, QuorumPlan};
 
 /// Which rule is broken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

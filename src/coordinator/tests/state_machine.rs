@@ -4,14 +4,12 @@
 use proptest::prelude::*;
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
-use crate::coordinator::quorum::{EffectiveQuorum, Quorum, QuorumOverride};
-use crate::coordinator::quorum_round::{
-    Effect, JointQuorum, QuorumFailure, Revision, RoundEffects,
-};
-use crate::coordinator::read::QuorumRead;
-use crate::coordinator::write::{QuorumWrite, RunOutcome};
+use crate::quorum::{EffectiveQuorum, Quorum, QuorumOverride};
+use crate::quorum_round::{Effect, JointQuorum, QuorumFailure, Revision, RoundEffects};
+use crate::read::QuorumRead;
+use crate::write::{QuorumWrite, RunOutcome};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

@@ -10,13 +10,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::rng::SplitMix64;
-use crate::base::time::{Dot, Hlc, MonotonicMs, UnixMs};
-use crate::handoff::state_machine::{Effect, HintInfo, HintedHandoff, Options};
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, Expire, Mutation};
+use crate::state_machine::{Effect, HintInfo, HintedHandoff, Options};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::{Dot, Hlc, MonotonicMs, UnixMs};
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Amount, Expire, Mutation};
 
 /// Which rule is broken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,7 +60,7 @@ struct Replica {
 struct InFlight {
     to: usize,
     key: usize,
-    state: crate::base::hash::Digest,
+    state: kvorum_base::hash::Digest,
     entry: Entry,
     is_ack: bool,
 }
@@ -396,7 +396,7 @@ fn every_mutant_is_detected() {
 
 // ---- the state machine alone --------------------------------------------------------------------
 
-fn digest(of: u64) -> crate::base::hash::Digest {
+fn digest(of: u64) -> kvorum_base::hash::Digest {
     SEED.digest(&of.to_le_bytes())
 }
 
@@ -512,11 +512,11 @@ fn nothing_is_scanned_without_allowance() {
     machine.on_tick(MonotonicMs(1_000), &mut out);
     assert!(out.is_empty(), "{out:?}");
     // Allowance for three hints. The rest of the page waits and is not scanned again.
-    machine.set_allowance(NodeId(1), 3 * crate::handoff::rate_control::hint_cost(1_000));
+    machine.set_allowance(NodeId(1), 3 * crate::rate_control::hint_cost(1_000));
     assert_eq!(tick(&mut machine, &found, 1_010).len(), 3);
     machine.on_tick(MonotonicMs(1_020), &mut out);
     assert!(out.is_empty(), "{out:?}");
-    machine.set_allowance(NodeId(0), crate::handoff::rate_control::hint_cost(1_000));
+    machine.set_allowance(NodeId(0), crate::rate_control::hint_cost(1_000));
     machine.on_tick(MonotonicMs(1_030), &mut out);
     assert_eq!(out, [Effect::Send { nth: 0, to: NodeId(0) }]);
 }

@@ -16,14 +16,14 @@ use std::num::NonZeroU64;
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
-use crate::linear::lane::{Keep, Seal};
-use crate::linear::message::{GroupRpc, MemberPhase, ReplicaStatus};
-use crate::linear::rules::Rule;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::progress::FollowerProgress;
+use crate::lane::{Keep, Seal};
+use crate::message::{GroupRpc, MemberPhase, ReplicaStatus};
+use crate::rules::Rule;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{LogId, LogIndex, Term};
+use kvorum_raft::progress::FollowerProgress;
 
 use super::{Effect, Environment, LanePhase, Replica};
 

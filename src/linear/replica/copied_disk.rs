@@ -4,8 +4,8 @@
 //! A cluster that has moved to new disks has no leader that could admit it. There, its amnesia ends
 //! once all members have reported: it takes the highest term, and supports only the newest log.
 
-use crate::linear::message::MemberPhase;
-use crate::raft::log::LogId;
+use crate::message::MemberPhase;
+use kvorum_raft::log::LogId;
 
 use super::{Environment, LanePhase, Replica};
 

@@ -13,12 +13,12 @@
 
 use std::mem;
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
-use crate::linear::lane::{Keep, LanePosition};
-use crate::linear::message::{GroupRpc, MemberPhase, ReplicaStatus};
-use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::message::RaftRpc;
+use crate::lane::{Keep, LanePosition};
+use crate::message::{GroupRpc, MemberPhase, ReplicaStatus};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_raft::log::{LogId, LogIndex, Term};
+use kvorum_raft::message::RaftRpc;
 
 use super::{Effect, Environment, LanePhase, Replica};
 

@@ -6,10 +6,10 @@
 //! - A replica follows no leader that contradicts its committed entries. That leader becomes
 //!   amnesiac, so the group stops until an operator recovers it.
 
-use crate::base::id::NodeId;
-use crate::linear::message::GroupRpc;
-use crate::raft::log::{LogIndex, Term};
-use crate::raft::message::{Message, RaftRpc};
+use crate::message::GroupRpc;
+use kvorum_base::id::NodeId;
+use kvorum_raft::log::{LogIndex, Term};
+use kvorum_raft::message::{Message, RaftRpc};
 
 use super::{Effect, Environment, Replica};
 

@@ -5,7 +5,7 @@
 //! the followers from an election. Safety never depends on the timers, and a follower still notices
 //! a silent leader in time.
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
 use super::{LanePhase, Replica, SILENT_TIMEOUTS_MAX};
 

@@ -6,15 +6,15 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 
-use crate::base::id::NodeId;
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::linear::held::{HeldBatch, HeldQueue, Outcome, Ticket};
-use crate::linear::lane::{StoredEntries, join_command};
-use crate::linear::message::{GroupRpc, MemberPhase, Message};
-use crate::linear::rules::Rule;
-use crate::raft::log::{LogEntry, LogId, LogIndex, Term};
-use crate::raft::message::RaftRpc;
-use crate::raft::progress::FollowerProgress;
+use crate::held::{HeldBatch, HeldQueue, Outcome, Ticket};
+use crate::lane::{StoredEntries, join_command};
+use crate::message::{GroupRpc, MemberPhase, Message};
+use crate::rules::Rule;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_raft::log::{LogEntry, LogId, LogIndex, Term};
+use kvorum_raft::message::RaftRpc;
+use kvorum_raft::progress::FollowerProgress;
 
 use super::pacing::EntryPacer;
 use super::{Environment, Replica};

@@ -26,12 +26,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::num::NonZeroU64;
 
-use crate::base::id::NodeId;
-use crate::base::rng::SplitMix64;
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::raft::log::{LogEntry, LogId, LogIndex, RaftLog, Term};
-use crate::raft::message::{self as raft, RaftRpc};
-use crate::raft::state_machine::{Effect as RaftEffect, HardState, LogStorage, Raft, RaftTiming};
+use kvorum_base::id::NodeId;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_raft::log::{LogEntry, LogId, LogIndex, RaftLog, Term};
+use kvorum_raft::message::{self as raft, RaftRpc};
+use kvorum_raft::state_machine::{Effect as RaftEffect, HardState, LogStorage, Raft, RaftTiming};
 
 use super::clock::GroupClock;
 use super::held::{HeldQueue, Outcome};

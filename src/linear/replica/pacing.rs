@@ -4,7 +4,7 @@
 //! many groups on few cores, small entries then take the time that the commands wait for. A pause
 //! between entries shortens that wait, which in turn limits the pause.
 
-use crate::base::time::MonotonicMs;
+use kvorum_base::time::MonotonicMs;
 
 /// There is no pause while the leader's thread waits for a CPU for up to this share of the time.
 const CPU_WAIT_FREE_PERCENT: u64 = 33;

@@ -1,17 +1,17 @@
 //! A leader that cannot keep up: the bound on uncommitted bytes, the timeout of their writes, and
 //! the pause between entries.
 
-use crate::base::id::NodeId;
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::linear::held::Ticket;
-use crate::linear::lane::Seal;
-use crate::linear::message::{GroupRpc, Message};
-use crate::linear::replica::{Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState};
-use crate::linear::rules::Rules;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogIndex, Term};
-use crate::raft::message::{self as raft, RaftRpc};
-use crate::raft::state_machine::RaftTiming;
+use crate::held::Ticket;
+use crate::lane::Seal;
+use crate::message::{GroupRpc, Message};
+use crate::replica::{Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState};
+use crate::rules::Rules;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{LogIndex, Term};
+use kvorum_raft::message::{self as raft, RaftRpc};
+use kvorum_raft::state_machine::RaftTiming;
 
 use super::memory_lane::{LaneFiles, MemoryLane};
 use super::store::Frame;

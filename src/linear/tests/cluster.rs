@@ -6,17 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use crate::base::id::NodeId;
-use crate::base::rng::SplitMix64;
-use crate::base::tests::seeds::is_replay;
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::linear::lane::LanePosition;
-use crate::linear::message::{GroupRpc, Message};
-use crate::linear::replica::disk_space::DiskHealth;
-use crate::linear::replica::{Replica, ReplicaState};
-use crate::linear::rules::Rules;
-use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::message::RaftRpc;
+use crate::lane::LanePosition;
+use crate::message::{GroupRpc, Message};
+use crate::replica::disk_space::DiskHealth;
+use crate::replica::{Replica, ReplicaState};
+use crate::rules::Rules;
+use kvorum_base::id::NodeId;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::tests::seeds::is_replay;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_raft::log::{LogId, LogIndex, Term};
+use kvorum_raft::message::RaftRpc;
 
 use super::history::History;
 use super::invariants::Invariants;

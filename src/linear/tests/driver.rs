@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::mem;
 use std::rc::Rc;
 
-use crate::base::id::NodeId;
-use crate::linear::lane::{Keep, base_index};
-use crate::linear::message::{GroupRpc, Message};
-use crate::linear::replica::disk_space::DiskHealth;
-use crate::linear::replica::{Effect, Environment, LoadedLane, Options, Replica};
-use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::message::RaftRpc;
-use crate::raft::state_machine::RaftTiming;
+use crate::lane::{Keep, base_index};
+use crate::message::{GroupRpc, Message};
+use crate::replica::disk_space::DiskHealth;
+use crate::replica::{Effect, Environment, LoadedLane, Options, Replica};
+use kvorum_base::id::NodeId;
+use kvorum_raft::log::{LogId, LogIndex, Term};
+use kvorum_raft::message::RaftRpc;
+use kvorum_raft::state_machine::RaftTiming;
 
 use super::cluster::{
     Cluster, HEARTBEAT_MS, Input, LaneTasks, NODES_MAX, NodeIndex, Process, Task, id_of, index_of,

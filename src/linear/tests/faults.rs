@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::linear::replica::disk_space::DiskHealth;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::Term;
+use crate::replica::disk_space::DiskHealth;
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::Term;
 
 use super::cluster::{Cluster, Disk, Event, Input, Node, NodeIndex, id_of, index_of};
 use super::memory_lane::LaneFiles;

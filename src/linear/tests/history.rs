@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::linear::held::Outcome;
+use crate::held::Outcome;
 
 use super::store::{Command, CommandKind, LOCK, Reply, RequestId, Store, pushed};
 

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::base::id::NodeId;
-use crate::linear::lane::Seal;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogId, LogIndex, Term};
+use crate::lane::Seal;
+use kvorum_base::id::NodeId;
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{LogId, LogIndex, Term};
 
 use super::store::Store;
 

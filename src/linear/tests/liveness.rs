@@ -4,12 +4,12 @@
 
 use std::mem;
 
-use crate::base::time::UnixMs;
-use crate::linear::message::MemberPhase;
-use crate::linear::replica::GroupRoute;
-use crate::linear::replica::disk_space::DiskHealth;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogId, Term};
+use crate::message::MemberPhase;
+use crate::replica::GroupRoute;
+use crate::replica::disk_space::DiskHealth;
+use kvorum_base::time::UnixMs;
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{LogId, Term};
 
 use super::cluster::{Cluster, EPOCH_MS, Event, HEARTBEAT_MS, NodeIndex, id_of, index_of};
 use super::faults::Crash;

@@ -4,10 +4,10 @@ use std::rc::Rc;
 
 use bytes::BytesMut;
 
-use crate::base::time::UnixMs;
-use crate::linear::lane::{Keep, Lane, LanePosition, Seal, StoredEntries};
-use crate::linear::rules::Rules;
-use crate::raft::log::{LogId, LogIndex, Term};
+use crate::lane::{Keep, Lane, LanePosition, Seal, StoredEntries};
+use crate::rules::Rules;
+use kvorum_base::time::UnixMs;
+use kvorum_raft::log::{LogId, LogIndex, Term};
 
 use super::store::{Frame, Store};
 

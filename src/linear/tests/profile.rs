@@ -1,8 +1,8 @@
 //! The parameters of one run. Most profiles concentrate on a few kinds of fault, because a rule
 //! that matters only when several coincide is hardly ever tested by a uniform mix.
 
-use crate::base::rng::SplitMix64;
-use crate::linear::rules::Rule;
+use crate::rules::Rule;
+use kvorum_base::rng::SplitMix64;
 
 use super::faults::Fault;
 use super::store::CommandKind::{self, GetLock, Lock, Pop, Push, Read};

@@ -11,9 +11,9 @@ use std::mem;
 
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::time::UnixMs;
-use crate::linear::held::{Outcome, Ticket};
-use crate::linear::replica::GroupRoute;
+use crate::held::{Outcome, Ticket};
+use crate::replica::GroupRoute;
+use kvorum_base::time::UnixMs;
 
 use super::cluster::{Cluster, EPOCH_MS, Event, Input, NodeIndex, Task, id_of, index_of};
 use super::history::Operation;

@@ -2,9 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::base::tests::seeds::run_seeds;
-use crate::linear::held::Outcome;
-use crate::linear::rules::Rule;
+use crate::held::Outcome;
+use crate::rules::Rule;
+use kvorum_base::tests::seeds::run_seeds;
 
 use super::cluster::{Cluster, Counters};
 use super::profile::Mutant;

@@ -3,8 +3,8 @@
 
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::rng::SplitMix64;
-use crate::base::time::UnixMs;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::UnixMs;
 
 /// The keys 0 and 1 are lists.
 pub(super) const LOCK: usize = 2;

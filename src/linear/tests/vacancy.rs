@@ -1,13 +1,13 @@
 //! The votes of a follower that has removed its lane to make space for a copy.
 
-use crate::base::id::NodeId;
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::linear::lane::Seal;
-use crate::linear::message::{GroupRpc, MemberPhase, Message, ReplicaStatus};
-use crate::linear::replica::{Effect, Environment, LoadedLane};
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{LogId, LogIndex, Term};
-use crate::raft::message::{self as raft, RaftRpc};
+use crate::lane::Seal;
+use crate::message::{GroupRpc, MemberPhase, Message, ReplicaStatus};
+use crate::replica::{Effect, Environment, LoadedLane};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::{LogId, LogIndex, Term};
+use kvorum_raft::message::{self as raft, RaftRpc};
 
 use super::backpressure::loaded_replica;
 

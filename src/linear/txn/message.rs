@@ -8,8 +8,8 @@
 //!  v = varint, s = length and bytes
 //! ```
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// Names one attempt at a request. A repeated attempt has a new name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

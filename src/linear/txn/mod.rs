@@ -36,18 +36,18 @@ pub enum TxnRule {
 }
 
 /// The name of the rule that the simulation has taken away.
-#[cfg(test)]
+#[cfg(any(test, feature = "simulation"))]
 pub static DISABLED_RULE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
 impl TxnRule {
     /// Whether it is in force.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub fn holds(self) -> bool {
         DISABLED_RULE.get().is_none_or(|name| *name != format!("{self:?}"))
     }
 
     /// Whether it is in force.
-    #[cfg(not(test))]
+    #[cfg(not(any(test, feature = "simulation")))]
     #[expect(clippy::unused_self, reason = "the simulation takes rules away")]
     pub const fn holds(self) -> bool {
         true

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 
 use smallvec::SmallVec;
 
-use crate::base::id::Slot;
+use kvorum_base::id::Slot;
 
 /// Some slots of a group, or all of them.
 #[derive(Clone, PartialEq, Eq, Debug)]

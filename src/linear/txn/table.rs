@@ -11,9 +11,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{Slot, VnodeId};
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::id::{Slot, VnodeId};
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::TxnRule;
 use super::message::{PartHeader, PartOp, TxnId};

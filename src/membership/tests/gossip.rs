@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use crate::base::id::NodeId;
-use crate::base::time::{MonotonicMs, UnixMs};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{MonotonicMs, UnixMs};
 
-use crate::membership::gossip::{Effect, Gossip, MemberState, Options};
-use crate::membership::heartbeat::{GossipReport, Message};
+use crate::gossip::{Effect, Gossip, MemberState, Options};
+use crate::heartbeat::{GossipReport, Message};
 
 use MemberState::{Alive, Confirmed, Left, Suspect};
 

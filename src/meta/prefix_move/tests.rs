@@ -3,15 +3,15 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::id::VnodeId;
-use crate::meta::change_plan::{TopologyOp, plan};
-use crate::meta::contract_change::ContractReport;
-use crate::meta::migration::{MigrationReport, next_step};
-use crate::ring::database::{Database, name_of, vnode_of_key};
-use crate::ring::key_placement::KeyPlacement;
-use crate::ring::member::Member;
-use crate::ring::slot::slot_of;
-use crate::ring::topology::Epoch;
+use crate::change_plan::{TopologyOp, plan};
+use crate::contract_change::ContractReport;
+use crate::migration::{MigrationReport, next_step};
+use kvorum_base::id::VnodeId;
+use kvorum_ring::database::{Database, name_of, vnode_of_key};
+use kvorum_ring::key_placement::KeyPlacement;
+use kvorum_ring::member::Member;
+use kvorum_ring::slot::slot_of;
+use kvorum_ring::topology::Epoch;
 
 const VNODES: u16 = 16;
 

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::base::id::NodeId;
-use crate::ring::topology::MigrationStage;
+use kvorum_base::id::NodeId;
+use kvorum_ring::topology::MigrationStage;
 
-use crate::meta::document::TopologyDocument;
+use crate::document::TopologyDocument;
 
 /// A member's role in a vnode migration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::meta) enum MigrationRole {
+pub(crate) enum MigrationRole {
     Source,
     Target,
     Leader,
@@ -27,7 +27,7 @@ const RUNS_FOR_COVERAGE: u64 = 5_000;
 /// Crashes by role and stage. A crash counts once for each stage that one of the member's vnodes
 /// was in.
 #[derive(Clone, Default, Debug)]
-pub(in crate::meta) struct CrashCoverage {
+pub(crate) struct CrashCoverage {
     counts: BTreeMap<MigrationRole, [u64; STAGES.len()]>,
     /// Number of runs summed up here.
     runs: u64,
@@ -35,12 +35,7 @@ pub(in crate::meta) struct CrashCoverage {
 
 impl CrashCoverage {
     /// Records that `node` crashed while `document` was the newest version.
-    pub(in crate::meta) fn record(
-        &mut self,
-        document: &TopologyDocument,
-        node: NodeId,
-        is_leader: bool,
-    ) {
+    pub(crate) fn record(&mut self, document: &TopologyDocument, node: NodeId, is_leader: bool) {
         let Some(change) = &document.change else { return };
         let lists = change.from.lists.lists.iter().zip(&change.to.lists.lists);
         let mut met = BTreeSet::new();
@@ -62,7 +57,7 @@ impl CrashCoverage {
     }
 
     /// Adds the counts of another run.
-    pub(in crate::meta) fn add(&mut self, other: &CrashCoverage) {
+    pub(crate) fn add(&mut self, other: &CrashCoverage) {
         self.runs += 1;
         for (role, counts) in &other.counts {
             let sums = self.counts.entry(*role).or_default();
@@ -71,7 +66,7 @@ impl CrashCoverage {
     }
 
     /// Whether each of `roles` crashed in every stage, or there were too few runs to expect that.
-    pub(in crate::meta) fn has_all(&self, roles: &[MigrationRole]) -> bool {
+    pub(crate) fn has_all(&self, roles: &[MigrationRole]) -> bool {
         let is_full = |role| self.counts.get(role).is_some_and(|counts| !counts.contains(&0));
         self.runs < RUNS_FOR_COVERAGE || roles.iter().all(is_full)
     }

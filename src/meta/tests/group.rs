@@ -12,24 +12,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::base::rng::SplitMix64;
-use crate::base::tests::seeds::{is_replay, run_seeds};
-use crate::base::time::MonotonicMs;
-use crate::raft::log::{EntryPayload, LogEntry, RaftLog, Term};
-use crate::raft::message::{Message, RaftRpc};
-use crate::raft::state_machine::RaftTiming;
-use crate::ring::contract::Contract;
-use crate::ring::member::Member;
-use crate::ring::topology::{Epoch, Topology};
+use kvorum_base::id::NodeId;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::tests::seeds::{is_replay, run_seeds};
+use kvorum_base::time::MonotonicMs;
+use kvorum_raft::log::{EntryPayload, LogEntry, RaftLog, Term};
+use kvorum_raft::message::{Message, RaftRpc};
+use kvorum_raft::state_machine::RaftTiming;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::{Epoch, Topology};
 
 use super::crash_coverage::{CrashCoverage, MigrationRole};
-use crate::meta::amnesia::{AmnesiaRule, RecoveryStatus};
-use crate::meta::change_plan::{TopologyOp, plan};
-use crate::meta::document::TopologyDocument;
-use crate::meta::group::{MetaGroup, Ready};
-use crate::meta::message::{MetaMessage, MetaRequest};
-use crate::meta::persistent_state::PersistentState;
+use crate::amnesia::{AmnesiaRule, RecoveryStatus};
+use crate::change_plan::{TopologyOp, plan};
+use crate::document::TopologyDocument;
+use crate::group::{MetaGroup, Ready};
+use crate::message::{MetaMessage, MetaRequest};
+use crate::persistent_state::PersistentState;
 
 mod users;
 mod voters;
@@ -605,7 +605,7 @@ impl Simulation {
 fn there_is_one_document_whatever_fails() {
     let (mut epochs, mut done, mut wiped, mut deaths) = (0, 0, 0, CrashCoverage::default());
     let mut restored = 0;
-    let are_many = run_seeds("meta::group_tests::there_is_one_document", 60, |seed| {
+    let are_many = run_seeds("meta::tests::group::there_is_one_document", 60, |seed| {
         let mut sim = Simulation::new(seed, None);
         let ended = sim.run().map_err(|violation| format!("{violation}, at {} ms", sim.now));
         epochs += sim.documents.len();

@@ -9,20 +9,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::rng::SplitMix64;
-use crate::base::tests::seeds::{is_replay, run_seeds};
-use crate::ring::contract::{ConsistencyLevel, Contract};
-use crate::ring::member::Member;
-use crate::ring::topology::{Epoch, MigrationStage, Placement, Topology};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::tests::seeds::{is_replay, run_seeds};
+use kvorum_ring::contract::{ConsistencyLevel, Contract};
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::{Epoch, MigrationStage, Placement, Topology};
 
 use super::crash_coverage::{CrashCoverage, MigrationRole};
-use crate::meta::change_plan::{PlanError, TopologyOp, plan};
-use crate::meta::document::{RingState, TopologyDocument};
-use crate::meta::migration::{
+use crate::change_plan::{PlanError, TopologyOp, plan};
+use crate::document::{RingState, TopologyDocument};
+use crate::migration::{
     MigrationPlanner, MigrationReport, MigrationReports, MigrationRule, next_step, sources_needed,
 };
-use crate::meta::vnode_transfer::VnodeTransfers;
+use crate::vnode_transfer::VnodeTransfers;
 
 const VNODES: u16 = 4;
 const FAULTS: usize = 1_500;
@@ -563,7 +563,7 @@ impl Simulation {
 #[test]
 fn members_come_and_go_and_no_read_is_stale() {
     let (mut all, mut deaths) = (RunStats::default(), CrashCoverage::default());
-    let are_many = run_seeds("meta::steps_tests::members_come_and_go", 100, |seed| {
+    let are_many = run_seeds("meta::tests::migration::members_come_and_go", 100, |seed| {
         let mut sim = Simulation::new(seed, Mutant::None);
         let ended = sim.run().map_err(|violation| format!("{violation}, with {}", sim.contract));
         let seen = sim.stats;

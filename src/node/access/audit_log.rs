@@ -12,18 +12,18 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tracing::error;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-use crate::base::id::NodeId;
-use crate::meta::users::{StoredUser, UserDocument};
-use crate::metrics::counters::Metrics;
-use crate::node::common::command_trace::redacted_args;
-use crate::ring::member::Member;
-use crate::ring::topology::Topology;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
+use crate::common::command_trace::redacted_args;
+use kvorum_base::id::NodeId;
+use kvorum_meta::users::{StoredUser, UserDocument};
+use kvorum_metrics::counters::Metrics;
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::Topology;
+use kvorum_runtime::error;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Instant;
 
 use super::denial_log::{DenialReason, DeniedAccess, shortened};
 
@@ -41,7 +41,7 @@ struct AuditState {
 
 /// A node's audit log. It writes nothing until it is opened.
 #[derive(Debug)]
-pub(crate) struct AuditLog {
+pub struct AuditLog {
     target: OnceLock<(PathBuf, NodeId)>,
     state: Mutex<AuditState>,
     metrics: Arc<Metrics>,
@@ -65,13 +65,14 @@ impl AuditLog {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub(crate) fn open(&self, path: &Path, node: NodeId) -> io::Result<()> {
+    pub fn open(&self, path: &Path, node: NodeId) -> io::Result<()> {
         open_file(path)?;
         self.target.get_or_init(|| (path.to_owned(), node));
         Ok(())
     }
 
-    pub(crate) fn is_open(&self) -> bool {
+    /// Whether there is a file to write to.
+    pub fn is_open(&self) -> bool {
         self.target.get().is_some()
     }
 
@@ -104,7 +105,7 @@ impl AuditLog {
     }
 
     /// Records an administrative command. `result` is `ok`, `error` or `submitted`.
-    pub(crate) fn record_command(&self, user: &[u8], client: &str, args: &[&[u8]], result: &str) {
+    pub fn record_command(&self, user: &[u8], client: &str, args: &[&[u8]], result: &str) {
         let args: Vec<String> = redacted_args(args).iter().map(|arg| escaped(arg)).collect();
         let fields =
             json!({ "user": escaped(user), "client": client, "args": args, "result": result });
@@ -134,7 +135,7 @@ impl AuditLog {
     }
 
     /// Records a topology whose members or weights differ from the previous one's.
-    pub(in crate::node) fn record_members(&self, before: &Topology, after: &Topology) {
+    pub(crate) fn record_members(&self, before: &Topology, after: &Topology) {
         let members = |topology: &Topology| -> Vec<Value> {
             let describe =
                 |one: &Member| json!({ "node": one.node.to_string(), "weight": one.weight });

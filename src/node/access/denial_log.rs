@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::base::time::UnixMs;
-use crate::command::acl::denial::Denial;
-use crate::command::spec::Spec;
-use crate::runtime::lock::Mutex;
+use kvorum_base::time::UnixMs;
+use kvorum_command::acl::denial::Denial;
+use kvorum_command::spec::Spec;
+use kvorum_runtime::lock::Mutex;
 
 /// A denial is counted with an equal one among this many latest entries, if that is recent.
 const GROUPED_AMONG: usize = 10;
@@ -17,15 +17,20 @@ const NAME_SIZE_MAX: usize = 256;
 
 /// What was denied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DenialReason {
+pub enum DenialReason {
+    /// Authentication has failed.
     Auth,
+    /// The command is not allowed.
     Command,
+    /// A key is not allowed.
     Key,
+    /// A channel is not allowed.
     Channel,
 }
 
 impl DenialReason {
-    pub(crate) const fn name(self) -> &'static str {
+    /// The `reason` in ACL LOG.
+    pub const fn name(self) -> &'static str {
         match self {
             DenialReason::Auth => "auth",
             DenialReason::Command => "command",
@@ -37,24 +42,28 @@ impl DenialReason {
 
 /// The client that was denied, and where.
 #[derive(Clone, Debug)]
-pub(crate) struct DenialOrigin {
+pub struct DenialOrigin {
     /// `toplevel`, `multi` or `lua`.
-    pub(crate) context: &'static str,
+    pub context: &'static str,
     /// Its address; for a script whose client is unknown, the node that sent it.
-    pub(crate) address: String,
+    pub address: String,
     /// Its line in CLIENT LIST.
-    pub(crate) client_info: String,
+    pub client_info: String,
 }
 
 /// One failed login or denied command.
 #[derive(Clone, Debug)]
-pub(crate) struct DeniedAccess {
-    pub(crate) reason: DenialReason,
-    pub(crate) user: Vec<u8>,
-    pub(crate) command: &'static str,
+pub struct DeniedAccess {
+    /// What was denied.
+    pub reason: DenialReason,
+    /// The user's name.
+    pub user: Vec<u8>,
+    /// The command's name.
+    pub command: &'static str,
     /// The command, key or channel.
-    pub(crate) object: Vec<u8>,
-    pub(crate) origin: DenialOrigin,
+    pub object: Vec<u8>,
+    /// Where the request came from.
+    pub origin: DenialOrigin,
 }
 
 pub(super) fn shortened(name: &[u8]) -> &[u8] {
@@ -78,7 +87,7 @@ pub(super) fn reason_and_object<'a>(
 
 impl DeniedAccess {
     /// A failed login by `command`, which the client has `spelled` in any case.
-    pub(crate) fn login(
+    pub fn login(
         user: &[u8],
         (command, spelled): (&'static str, &[u8]),
         origin: DenialOrigin,
@@ -88,7 +97,7 @@ impl DeniedAccess {
     }
 
     /// A denied request.
-    pub(crate) fn request(
+    pub fn request(
         denial: Denial,
         user: &[u8],
         (spec, args): (&Spec, &[&[u8]]),
@@ -102,18 +111,22 @@ impl DeniedAccess {
 
 /// One or more equal denials.
 #[derive(Clone, Debug)]
-pub(crate) struct DenialEntry {
-    pub(crate) id: u64,
-    pub(crate) count: u64,
-    pub(crate) created: UnixMs,
-    pub(crate) updated: UnixMs,
+pub struct DenialEntry {
+    /// The `entry-id` in ACL LOG.
+    pub id: u64,
+    /// How many denials it stands for.
+    pub count: u64,
+    /// When the first one happened.
+    pub created: UnixMs,
+    /// When the last one happened.
+    pub updated: UnixMs,
     /// The latest of them.
-    pub(crate) denied: DeniedAccess,
+    pub denied: DeniedAccess,
 }
 
 /// The entries, latest first.
 #[derive(Debug, Default)]
-pub(crate) struct DenialLog {
+pub struct DenialLog {
     /// With the id of the next one.
     entries: Mutex<(VecDeque<DenialEntry>, u64)>,
     count_max: AtomicUsize,
@@ -121,7 +134,7 @@ pub(crate) struct DenialLog {
 
 impl DenialLog {
     /// Follows `acllog-max-len`.
-    pub(crate) fn set_count_max(&self, count_max: usize) {
+    pub fn set_count_max(&self, count_max: usize) {
         self.count_max.store(count_max, Ordering::Relaxed);
     }
 
@@ -145,11 +158,12 @@ impl DenialLog {
     }
 
     /// At most `count` entries, latest first.
-    pub(crate) fn latest(&self, count: usize) -> Vec<DenialEntry> {
+    pub fn latest(&self, count: usize) -> Vec<DenialEntry> {
         self.entries.lock().0.iter().take(count).cloned().collect()
     }
 
-    pub(crate) fn clear(&self) {
+    /// Runs ACL LOG RESET.
+    pub fn clear(&self) {
         self.entries.lock().0.clear();
     }
 }

@@ -8,21 +8,21 @@
 //!
 //! Invariant: the document only moves to a newer version. `node::topology::users` replicates it.
 
-pub(crate) mod audit_log;
-pub(crate) mod denial_log;
-pub(in crate::node) mod script_denial;
-pub(crate) mod user_change;
-pub(crate) mod user_table;
+pub mod audit_log;
+pub mod denial_log;
+pub(crate) mod script_denial;
+pub mod user_change;
+pub mod user_table;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
-use crate::command::acl::user::PasswordHash;
-use crate::meta::users::UserDocument;
-use crate::metrics::counters::Metrics;
-use crate::runtime::lock::Mutex;
+use kvorum_command::acl::user::PasswordHash;
+use kvorum_meta::users::UserDocument;
+use kvorum_metrics::counters::Metrics;
+use kvorum_runtime::lock::Mutex;
 
 use super::common::clock;
 use audit_log::AuditLog;
@@ -43,19 +43,21 @@ struct UserSources {
 
 /// The users and the security logs of a node.
 #[derive(Debug)]
-pub(crate) struct AccessControl {
+pub struct AccessControl {
     sources: Mutex<UserSources>,
     table: watch::Sender<Arc<UserTable>>,
     /// That of the table, for a check without a lock.
     generation: AtomicU64,
     metrics: Arc<Metrics>,
-    pub(crate) denials: DenialLog,
-    pub(crate) audit: AuditLog,
+    /// The entries of ACL LOG.
+    pub denials: DenialLog,
+    /// The audit file.
+    pub audit: AuditLog,
 }
 
 impl AccessControl {
     /// Starts with the unrestricted user `default`.
-    pub(in crate::node) fn new(metrics: &Arc<Metrics>) -> AccessControl {
+    pub(crate) fn new(metrics: &Arc<Metrics>) -> AccessControl {
         AccessControl {
             sources: Mutex::default(),
             table: watch::Sender::new(Arc::default()),
@@ -67,39 +69,39 @@ impl AccessControl {
     }
 
     /// The users in force.
-    pub(crate) fn table(&self) -> Arc<UserTable> {
+    pub fn table(&self) -> Arc<UserTable> {
         self.table.borrow().clone()
     }
 
     /// Whether `table` has been replaced.
     #[inline]
-    pub(crate) fn has_replaced(&self, table: &UserTable) -> bool {
+    pub fn has_replaced(&self, table: &UserTable) -> bool {
         self.generation.load(Ordering::Acquire) != table.generation
     }
 
     /// Signals each new table.
-    pub(crate) fn changes(&self) -> watch::Receiver<Arc<UserTable>> {
+    pub fn changes(&self) -> watch::Receiver<Arc<UserTable>> {
         self.table.subscribe()
     }
 
     /// The newest committed users that this node knows.
-    pub(crate) fn document(&self) -> Arc<UserDocument> {
+    pub fn document(&self) -> Arc<UserDocument> {
         self.sources.lock().document.clone()
     }
 
     /// The hash of `requirepass`.
-    pub(crate) fn password(&self) -> Option<PasswordHash> {
+    pub fn password(&self) -> Option<PasswordHash> {
         self.sources.lock().password
     }
 
     /// Follows `requirepass`.
-    pub(crate) fn set_password(&self, password: Option<&str>) {
+    pub fn set_password(&self, password: Option<&str>) {
         let password = password.map(|password| PasswordHash::of(password.as_bytes()));
         self.update(|sources| std::mem::replace(&mut sources.password, password) != password);
     }
 
     /// Takes committed users, if they are newer.
-    pub(in crate::node) fn on_document(&self, document: &Arc<UserDocument>) {
+    pub(crate) fn on_document(&self, document: &Arc<UserDocument>) {
         self.update(|sources| {
             if Arc::ptr_eq(document, &sources.document) || *document <= sources.document {
                 return false;
@@ -112,7 +114,7 @@ impl AccessControl {
     }
 
     /// Starts from the users on disk, and puts a change from the ACL file in force.
-    pub(in crate::node) fn load(&self, document: UserDocument, file_change: Option<UserChange>) {
+    pub(crate) fn load(&self, document: UserDocument, file_change: Option<UserChange>) {
         self.update(|sources| {
             sources.file_change = file_change.map(|change| (document.version, change));
             sources.document = Arc::new(document);
@@ -121,12 +123,12 @@ impl AccessControl {
     }
 
     /// The change from the ACL file that is not committed yet, and the version that it applies to.
-    pub(in crate::node) fn file_change(&self) -> Option<(u64, UserChange)> {
+    pub(crate) fn file_change(&self) -> Option<(u64, UserChange)> {
         self.sources.lock().file_change.clone()
     }
 
     /// Records that the starting node has compared its users with those of its peers.
-    pub(in crate::node) fn set_current(&self) {
+    pub(crate) fn set_current(&self) {
         self.update(|sources| !std::mem::replace(&mut sources.is_current, true));
     }
 
@@ -150,7 +152,7 @@ impl AccessControl {
 
     /// Counts a failed login or a denied command, and records it in both logs.
     #[cold]
-    pub(crate) fn record_denial(&self, denied: DeniedAccess) {
+    pub fn record_denial(&self, denied: DeniedAccess) {
         match denied.reason {
             DenialReason::Auth => self.metrics.acl_access_denied_auth.bump(),
             DenialReason::Command => self.metrics.acl_access_denied_cmd.bump(),

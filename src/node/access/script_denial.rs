@@ -5,19 +5,19 @@
 //! reason │ command │ user │ object        each with its length; names as in ACL LOG
 //! ```
 
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::command::acl::denial::Denial;
-use crate::command::spec::Spec;
-use crate::command::table;
-use crate::node::common::clock;
-use crate::node::common::reply_queue::ReplyQueue;
+use crate::common::clock;
+use crate::common::reply_queue::ReplyQueue;
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_command::acl::denial::Denial;
+use kvorum_command::spec::Spec;
+use kvorum_command::table;
 
 use super::denial_log::{DenialOrigin, DenialReason, DeniedAccess, reason_and_object, shortened};
 
 /// A denial whose client is not described yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) struct ScriptDenial<'a> {
+pub(crate) struct ScriptDenial<'a> {
     reason: DenialReason,
     command: &'static str,
     user: &'a [u8],
@@ -25,7 +25,7 @@ pub(in crate::node) struct ScriptDenial<'a> {
 }
 
 impl<'a> ScriptDenial<'a> {
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         denial: Denial,
         user: &'a [u8],
         spec: &Spec,
@@ -35,14 +35,14 @@ impl<'a> ScriptDenial<'a> {
         ScriptDenial { reason, command: spec.name, user: shortened(user), object }
     }
 
-    pub(in crate::node) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let (reason, command) = (self.reason.name().as_bytes(), self.command.as_bytes());
         [reason, command, self.user, self.object].into_iter().for_each(|part| out.put_bytes(part));
         out
     }
 
-    pub(in crate::node) fn decode(bytes: &'a [u8]) -> Result<ScriptDenial<'a>, WireError> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<ScriptDenial<'a>, WireError> {
         let mut cursor = Cursor::new(bytes);
         let (reason, command) = (cursor.bytes()?, cursor.bytes()?);
         let reason = [DenialReason::Command, DenialReason::Key, DenialReason::Channel]
@@ -57,11 +57,7 @@ impl<'a> ScriptDenial<'a> {
     }
 
     /// The entry for the logs. If the client is not known here, or has left, it names `node`.
-    pub(in crate::node) fn of_client(
-        self,
-        replies: Option<&ReplyQueue>,
-        node: NodeId,
-    ) -> DeniedAccess {
+    pub(crate) fn of_client(self, replies: Option<&ReplyQueue>, node: NodeId) -> DeniedAccess {
         let ScriptDenial { reason, command, user, object } = self;
         let (address, client_info) = match replies.and_then(ReplyQueue::client) {
             Some(client) => client.address_and_line(clock::now()),

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::acl::selector::RuleOptions;
-use crate::command::acl::user::{DEFAULT_USER, PasswordHash, User};
-use crate::meta::users::{StoredUser, USERS_SIZE_MAX, UserDocument};
+use kvorum_command::acl::selector::RuleOptions;
+use kvorum_command::acl::user::{DEFAULT_USER, PasswordHash, User};
+use kvorum_meta::users::{StoredUser, USERS_SIZE_MAX, UserDocument};
 
 use super::user_table::{parse_stored, stored_default, with_password};
 
@@ -14,19 +14,21 @@ const DROPS_REQUIREPASS: &str = "ERR this would take away the password that requ
 
 /// One change of the users.
 #[derive(Clone, Debug)]
-pub(crate) enum UserChange {
+pub enum UserChange {
     /// ACL SETUSER.
+    #[expect(missing_docs, reason = "the variant explains its fields")]
     Set { name: Vec<u8>, rules: Vec<Vec<u8>>, options: RuleOptions },
     /// ACL DELUSER.
     Delete(BTreeSet<Vec<u8>>),
     /// ACL LOAD.
     Replace(UserDocument),
     /// An edit of the ACL file: only the users whose lines differ are set or deleted.
+    #[expect(missing_docs, reason = "the variant explains its fields")]
     Edit { before: UserDocument, after: UserDocument },
 }
 
 /// The document of the users in an ACL file.
-pub(crate) fn document_of<'a>(users: impl IntoIterator<Item = &'a User>) -> UserDocument {
+pub fn document_of<'a>(users: impl IntoIterator<Item = &'a User>) -> UserDocument {
     let mut document = UserDocument::default();
     users.into_iter().for_each(|user| put(&mut document, &user.name, user.rules()));
     document
@@ -54,7 +56,7 @@ fn put_differences(document: &mut UserDocument, before: &UserDocument, after: &U
 }
 
 /// Whether an ACL file gives `default` passwords that `requirepass` would silently replace.
-pub(crate) fn contradicts_password(file: &UserDocument, password: Option<PasswordHash>) -> bool {
+pub fn contradicts_password(file: &UserDocument, password: Option<PasswordHash>) -> bool {
     let User { is_enabled, credentials, .. } = stored_default(file);
     let is_left_out = |hash| !credentials.hashes.is_empty() && !credentials.hashes.contains(&hash);
     is_enabled && password.is_some_and(is_left_out)
@@ -74,7 +76,7 @@ impl UserChange {
     ///
     /// # Errors
     /// The error reply.
-    pub(crate) fn apply(
+    pub fn apply(
         &self,
         base: &UserDocument,
         password: Option<PasswordHash>,
@@ -127,8 +129,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::command::acl::file::parse_users;
-    use crate::node::access::user_table::UserTable;
+    use crate::access::user_table::UserTable;
+    use kvorum_command::acl::file::parse_users;
 
     fn set(
         base: &UserDocument,

@@ -3,16 +3,15 @@
 
 use std::sync::Arc;
 
-use tracing::error;
-
-use crate::base::shared_map::SharedMap;
-use crate::command::acl::selector::RuleOptions;
-use crate::command::acl::user::{Credentials, DEFAULT_USER, PasswordHash, User};
-use crate::meta::users::{StoredUser, UserDocument};
+use kvorum_base::shared_map::SharedMap;
+use kvorum_command::acl::selector::RuleOptions;
+use kvorum_command::acl::user::{Credentials, DEFAULT_USER, PasswordHash, User};
+use kvorum_meta::users::{StoredUser, UserDocument};
+use kvorum_runtime::error;
 
 /// The users at one time.
 #[derive(Debug)]
-pub(crate) struct UserTable {
+pub struct UserTable {
     pub(super) generation: u64,
     document: Arc<UserDocument>,
     /// Always has `default`.
@@ -57,7 +56,7 @@ pub(super) fn with_password(mut default: User, password: Option<PasswordHash>) -
 
 impl UserTable {
     /// The table of `document`. It shares the users that have not changed with this one.
-    pub(crate) fn successor(
+    pub fn successor(
         &self,
         document: Arc<UserDocument>,
         password: Option<PasswordHash>,
@@ -72,68 +71,71 @@ impl UserTable {
         UserTable { generation: self.generation + 1, document, users, is_current }
     }
 
-    pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<User>> {
+    /// The user of this name.
+    pub fn find(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.users.get(name)
     }
 
-    pub(crate) fn default_user(&self) -> &Arc<User> {
+    /// The user `default`.
+    pub fn default_user(&self) -> &Arc<User> {
         self.find(DEFAULT_USER).expect("every table has it")
     }
 
     /// All users, by name.
-    pub(crate) fn all(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
+    pub fn all(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
         self.users.sorted().map(|(_, user)| user)
     }
 
     /// The number of users.
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.users.len()
     }
 
     /// Whether there are other users than an unchanged `default`.
-    pub(crate) fn has_users(&self) -> bool {
+    pub fn has_users(&self) -> bool {
         self.count() > 1 || !self.is_default_local()
     }
 
-    pub(crate) fn is_current(&self) -> bool {
+    /// Whether it has been compared with the peers' users.
+    pub fn is_current(&self) -> bool {
         self.is_current
     }
 
     /// The user `name` of `earlier`, unless it has been deleted since, even if it was made again.
-    pub(crate) fn find_same(&self, name: &[u8], earlier: &UserTable) -> Option<&Arc<User>> {
+    pub fn find_same(&self, name: &[u8], earlier: &UserTable) -> Option<&Arc<User>> {
         let created = |table: &UserTable| table.document.users().get(name).map(|user| user.created);
         self.find(name).filter(|_| name == DEFAULT_USER || created(self) == created(earlier))
     }
 
     /// Whether `default` depends on this node's settings alone, and so cannot be out of date.
-    pub(crate) fn is_default_local(&self) -> bool {
+    pub fn is_default_local(&self) -> bool {
         self.document.users().get(DEFAULT_USER).is_none()
     }
 
     /// Whether a login as `name` can be decided now.
-    pub(crate) fn can_decide(&self, name: &[u8]) -> bool {
+    pub fn can_decide(&self, name: &[u8]) -> bool {
         self.is_current || name == DEFAULT_USER && self.is_default_local()
     }
 
     /// The user `name`, if it may log in now.
-    pub(crate) fn enabled(&self, name: &[u8]) -> Option<&Arc<User>> {
+    pub fn enabled(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.find(name).filter(|user| user.is_enabled && self.can_decide(name))
     }
 
     /// The user `name`, if it may log in with `password`.
-    pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
+    pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
         // First, so that an unknown name takes as long as a wrong password.
         let hash = PasswordHash::of(password);
         self.enabled(name).filter(|user| user.credentials.accepts(&hash))
     }
 
     /// Whether a new connection is `default` without a login.
-    pub(crate) fn is_default_open(&self) -> bool {
+    pub fn is_default_open(&self) -> bool {
         self.can_decide(DEFAULT_USER) && self.is_default_nopass()
     }
 
     /// Whether `default` is on and has no password, as far as this node knows.
-    pub(crate) fn is_default_nopass(&self) -> bool {
+    pub fn is_default_nopass(&self) -> bool {
         self.default_user().is_enabled && self.default_user().credentials.is_nopass
     }
 }

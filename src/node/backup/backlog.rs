@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::Sender;
 
-use crate::node::engine::Engine;
-use crate::runtime::task::RuntimeHandle;
-use crate::runtime::time::{Instant, timeout};
-use crate::storage::log::disk::{DiskFile, DiskSpace, FileMode, local_disk};
-use crate::transfer::backup::records::KeyBlock;
+use crate::engine::Engine;
+use kvorum_runtime::task::RuntimeHandle;
+use kvorum_runtime::time::{Instant, timeout};
+use kvorum_storage::log::disk::{DiskFile, DiskSpace, FileMode, local_disk};
+use kvorum_transfer::backup::records::KeyBlock;
 
 /// The backlogs of a node may take a quarter of `maxmemory`, or this much.
 const MEMORY_MIN: u64 = 64 << 20;

@@ -7,10 +7,10 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::runtime::lock::Mutex;
-use crate::runtime::thread;
-use crate::storage::store::point_in_time::{PointInTime, RetainedBytes};
-use crate::transfer::backup::records::{KeyBlock, KeyEncoder};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::thread;
+use kvorum_storage::store::point_in_time::{PointInTime, RetainedBytes};
+use kvorum_transfer::backup::records::{KeyBlock, KeyEncoder};
 
 use super::backlog::BlockBacklog;
 

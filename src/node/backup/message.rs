@@ -7,10 +7,10 @@
 //! values    { length v │ bytes } …
 //! ```
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::transfer::backup::records::KeyBlock;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_transfer::backup::records::KeyBlock;
 
 /// `id` names a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -14,26 +14,27 @@ mod backlog;
 mod encoder;
 mod message;
 mod plan;
-pub(crate) mod run;
+pub mod run;
 mod source;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
-use crate::storage::node_state::NodeState;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
+use kvorum_storage::node_state::NodeState;
 
 use backlog::BacklogUsage;
 use source::Capture;
 
 /// The kind of report as which the nodes send these requests.
-pub(crate) const REPORT_KIND: &[u8] = b"backup";
+pub const REPORT_KIND: &[u8] = b"backup";
 
 /// What a backup may lack, rather than fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum BackupTolerance {
+pub enum BackupTolerance {
+    /// The backup must be complete.
     Nothing,
     /// The last writes, and the keys that a restore has yet to write.
     Stale,
@@ -42,7 +43,7 @@ pub(crate) enum BackupTolerance {
 }
 
 /// This node's parts of the running backups, and the time of the last good one.
-pub(crate) struct Backups {
+pub struct Backups {
     captures: Mutex<BTreeMap<u64, Arc<Capture>>>,
     backlogs: Arc<BacklogUsage>,
     last_ms: AtomicU64,
@@ -55,7 +56,7 @@ impl Backups {
     }
 
     /// When the last good backup began, of those that this node was told of; 0 without any.
-    pub(crate) fn last(&self) -> UnixMs {
+    pub fn last(&self) -> UnixMs {
         UnixMs(self.last_ms.load(Ordering::Relaxed))
     }
 }

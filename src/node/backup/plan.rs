@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::wire::Cursor;
-use crate::linear::replica::GroupRoute;
-use crate::node::Node;
-use crate::ring::contract::majority;
+use crate::Node;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::wire::Cursor;
+use kvorum_linear::replica::GroupRoute;
+use kvorum_ring::contract::majority;
 
 use super::BackupTolerance;
 use super::message::{BackupRequest, CopyRank, CopyState};

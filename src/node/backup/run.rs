@@ -4,20 +4,20 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::restore_marker::finishing_command;
-use crate::base::time::UnixMs;
-use crate::base::wire::Cursor;
-use crate::coordinator::reachability::Reachability;
-use crate::node::Node;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::clock;
-use crate::resp::decode::decode;
-use crate::resp::reply::Protocol;
-use crate::resp::value::RespValue;
-use crate::runtime::task::{Task, spawn};
-use crate::runtime::time::{Instant, sleep};
-use crate::transfer::backup::records::KeyBlock;
+use crate::Node;
+use crate::cluster::capabilities::Capability;
+use crate::common::clock;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::restore_marker::finishing_command;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::Cursor;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_resp::decode::decode;
+use kvorum_resp::reply::Protocol;
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::task::{Task, spawn};
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_transfer::backup::records::KeyBlock;
 
 use super::message::{BackupRequest, CatalogKey, decode_block};
 use super::plan::BackupPlan;
@@ -28,7 +28,7 @@ use super::{BackupTolerance, REPORT_KIND};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// A running backup. Dropping it frees the sources. Errors are reply lines.
-pub(crate) struct BackupRun {
+pub struct BackupRun {
     node: Arc<Node>,
     id: u64,
     began_at: UnixMs,
@@ -36,19 +36,16 @@ pub(crate) struct BackupRun {
     sources: VecDeque<NodeId>,
     keepalive: Option<Task<()>>,
     /// About how many keys there are.
-    pub(crate) keys: u64,
+    pub keys: u64,
     /// Why acknowledged writes may be missing.
-    pub(crate) warnings: BTreeSet<String>,
+    pub warnings: BTreeSet<String>,
     /// The function libraries, for a stale backup: FUNCTION DUMP may need a majority.
-    pub(crate) libraries: Option<Vec<Vec<u8>>>,
+    pub libraries: Option<Vec<Vec<u8>>>,
 }
 
 impl BackupRun {
     /// Takes the instants. A reason why writes may be missing is only a warning within `tolerance`.
-    pub(crate) async fn start(
-        node: Arc<Node>,
-        tolerance: BackupTolerance,
-    ) -> Result<BackupRun, String> {
+    pub async fn start(node: Arc<Node>, tolerance: BackupTolerance) -> Result<BackupRun, String> {
         let (id, began_at, asked_at) = (fastrand::u64(..), clock::now(), Instant::now());
         let allows_stale = tolerance >= BackupTolerance::Stale;
         let mut plan = BackupPlan::new(&node, tolerance).await?;
@@ -148,7 +145,7 @@ impl BackupRun {
     }
 
     /// The next block; `None` after the last. After an error, blocks may be missing.
-    pub(crate) async fn next_block(&mut self) -> Result<Option<KeyBlock>, String> {
+    pub async fn next_block(&mut self) -> Result<Option<KeyBlock>, String> {
         while let Some(&source) = self.sources.front() {
             let read = self.node.ask(source, BackupRequest::Read { id: self.id }).await;
             let bytes = read.map_err(|why| format!("ERR {}", without_code(&why)))?;
@@ -166,7 +163,7 @@ impl BackupRun {
     }
 
     /// Tells the reachable members that the backup is stored.
-    pub(crate) async fn confirm(self) -> Result<(), String> {
+    pub async fn confirm(self) -> Result<(), String> {
         if !self.sources.is_empty() {
             return Err("ERR the backup has not been read to its end".into());
         }

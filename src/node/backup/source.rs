@@ -6,25 +6,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tracing::warn;
 
-use crate::anti_entropy::recovery::LossExtent;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
-use crate::base::time::UnixMs;
-use crate::base::wire::WireWrite;
-use crate::linear::replica::GroupRoute;
-use crate::node::Node;
-use crate::node::common::clock;
-use crate::node::common::function_cache::LIBRARIES_KEY;
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::sleep;
-use crate::storage::store::point_in_time::PointInTime;
-use crate::transfer::backup::create::SOURCE_FAILED;
-use crate::transfer::backup::records::KeyBlock;
-use crate::value::view::ValueKind;
+use crate::Node;
+use crate::common::clock;
+use crate::common::function_cache::LIBRARIES_KEY;
+use kvorum_anti_entropy::recovery::LossExtent;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::WireWrite;
+use kvorum_linear::replica::GroupRoute;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::sleep;
+use kvorum_runtime::warn;
+use kvorum_storage::store::point_in_time::PointInTime;
+use kvorum_transfer::backup::create::SOURCE_FAILED;
+use kvorum_transfer::backup::records::KeyBlock;
+use kvorum_value::view::ValueKind;
 
 use super::backlog::BlockBacklog;
 use super::encoder::spawn_encoder;
@@ -50,7 +50,7 @@ pub(super) struct Capture {
 
 impl Node {
     /// Answers an encoded request with an encoded reply.
-    pub(crate) async fn answer_backup_request(self: Arc<Node>, request: Vec<u8>) -> Vec<u8> {
+    pub async fn answer_backup_request(self: Arc<Node>, request: Vec<u8>) -> Vec<u8> {
         let mut reply = Reply::default();
         match BackupRequest::decode(&request) {
             Ok(request) => match self.serve_backup(request).await {

@@ -1,35 +1,35 @@
 //! The contracts in effect on this node, from its configuration and from the topology.
 //!
 //! The configuration describes the default keyspace. The topology's contract for it also applies
-//! until the metadata group has updated it ([`crate::meta::contract_change`]), because other nodes
+//! until the metadata group has updated it ([`kvorum_meta::contract_change`]), because other nodes
 //! may still use that one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smallvec::SmallVec;
 
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::VnodeId;
-use crate::command::key::sort::has_key_patterns;
-use crate::command::spec::ExecKind;
-use crate::command::spec::parse::is_keyword;
-use crate::command::txn::specs;
-use crate::coordinator::admission::Admission;
-use crate::coordinator::contract_table::ContractTable;
-use crate::coordinator::quorum::{Quorum, QuorumError, QuorumOverride};
-use crate::meta::contract_change::{ContractReport, PrefixCheck};
-use crate::node::common::{Request, keys_of};
-use crate::ring::contract::Contract;
-use crate::ring::database::keyspace_vnode;
-use crate::ring::key_placement::KeyPlacement;
-use crate::ring::topology::{Epoch, Topology};
+use crate::common::{Request, keys_of};
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::VnodeId;
+use kvorum_command::key::sort::has_key_patterns;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::txn::specs;
+use kvorum_coordinator::admission::Admission;
+use kvorum_coordinator::contract_table::ContractTable;
+use kvorum_coordinator::quorum::{Quorum, QuorumError, QuorumOverride};
+use kvorum_meta::contract_change::{ContractReport, PrefixCheck};
+use kvorum_ring::contract::Contract;
+use kvorum_ring::database::keyspace_vnode;
+use kvorum_ring::key_placement::KeyPlacement;
+use kvorum_ring::topology::{Epoch, Topology};
 
 use super::Cluster;
 use super::config_fingerprint::ShortList;
 
 /// The configured contracts and the table of those in effect.
 #[derive(Debug)]
-pub(in crate::node) struct ActiveContracts {
+pub(crate) struct ActiveContracts {
     /// The configured contracts of the default keyspace.
     configured: ShortList<Contract>,
     pub(super) contracts: ContractTable,
@@ -54,7 +54,7 @@ impl ActiveContracts {
 }
 
 /// Whether one of a request's commands may touch keys that it does not name. Scripts are not read.
-pub(in crate::node) fn has_unnamed_keys(request: &Request<'_>) -> bool {
+pub(crate) fn has_unnamed_keys(request: &Request<'_>) -> bool {
     let is_wide = |arg: &&[u8]| {
         ["sort", "sort_ro", "flushall", "flushdb"].iter().any(|name| is_keyword(arg, name))
     };
@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     /// The quorum that satisfies all keyspaces on the ring of `vnode`.
-    pub(in crate::node) fn strictest_at(&self, vnode: VnodeId) -> Quorum {
+    pub(crate) fn strictest_at(&self, vnode: VnodeId) -> Quorum {
         self.active_contracts.contracts.strictest_at(vnode)
     }
 
@@ -95,7 +95,7 @@ impl Cluster {
 
     /// Whether keys may differ in their ring or contract.
     #[inline]
-    pub fn has_keyspaces(&self) -> bool {
+    pub(crate) fn has_keyspaces(&self) -> bool {
         self.active_contracts.contracts.has_keyspaces() || !self.key_placement().is_main_ring_only()
     }
 
@@ -110,7 +110,7 @@ impl Cluster {
     /// Whether a key of the request is moving to another ring, or has moved since its stored name
     /// was computed.
     #[inline]
-    pub(in crate::node) fn has_moving_key(&self, request: &Request<'_>) -> bool {
+    pub(crate) fn has_moving_key(&self, request: &Request<'_>) -> bool {
         let key_placement = self.key_placement();
         !key_placement.is_main_ring_only()
             && !keys_of(request).all(|key| key_placement.serves(key))
@@ -119,12 +119,12 @@ impl Cluster {
     }
 
     /// The distinct quorums of the main ring's keyspaces.
-    pub(in crate::node) fn quorums(&self) -> Vec<Quorum> {
+    pub(crate) fn quorums(&self) -> Vec<Quorum> {
         self.active_contracts.contracts.distinct()
     }
 
     /// The quorum of a key, by its stored name.
-    pub fn quorum_of(&self, stored: &[u8]) -> Quorum {
+    pub(crate) fn quorum_of(&self, stored: &[u8]) -> Quorum {
         self.active_contracts.contracts.for_key(stored)
     }
 
@@ -172,17 +172,17 @@ impl Cluster {
 
     /// The admission check for a request.
     #[inline]
-    pub(in crate::node) fn admission_for(&self, request: &Request<'_>) -> Admission<'_> {
+    pub(crate) fn admission_for(&self, request: &Request<'_>) -> Admission<'_> {
         self.admission(self.quorum_for(request))
     }
 
     /// The admission check for requests with this quorum.
-    pub(in crate::node) fn admission(&self, quorum: Quorum) -> Admission<'_> {
+    pub(crate) fn admission(&self, quorum: Quorum) -> Admission<'_> {
         Admission { quorum, routes: &self.routes }
     }
 
     /// The configured contract of the default keyspace, whatever the number of members.
-    pub(in crate::node) fn uncapped_contract(&self) -> Contract {
+    pub(crate) fn uncapped_contract(&self) -> Contract {
         self.active_contracts.configured[0]
     }
 
@@ -192,7 +192,7 @@ impl Cluster {
     }
 
     /// The same, capped by `copies` replicas.
-    pub(in crate::node) fn configured_contracts_for(&self, copies: usize) -> ShortList<Contract> {
+    pub(crate) fn configured_contracts_for(&self, copies: usize) -> ShortList<Contract> {
         let mut configured = ShortList::new();
         for contract in
             self.active_contracts.configured.iter().map(|contract| contract.capped(copies))
@@ -221,7 +221,7 @@ impl Cluster {
 
     /// This node's report to the metadata group. `has_hints` is whether it still stores hints for
     /// other nodes.
-    pub(in crate::node) fn contract_report(
+    pub(crate) fn contract_report(
         &self,
         has_hints: bool,
         search_result: PrefixCheck,
@@ -238,7 +238,7 @@ impl Cluster {
 
     /// After a contract change, all replicas must be compared once no request under the old
     /// contract is in flight. Returns the epoch of the change if that comparison should start now.
-    pub(in crate::node) fn comparison_due(&self) -> Option<u64> {
+    pub(crate) fn comparison_due(&self) -> Option<u64> {
         let unsettled = self.topology().keyspaces().unsettled();
         let is_changing = self.contracts().len() > 1 && self.is_contract_unanimous();
         let since = unsettled.unwrap_or(0).max(u64::from(is_changing));
@@ -254,7 +254,7 @@ impl Cluster {
     }
 
     /// Records that the comparison of all replicas for epoch `since` has started.
-    pub(in crate::node) fn record_comparison_start(&self, since: u64) {
+    pub(crate) fn record_comparison_start(&self, since: u64) {
         self.active_contracts.comparison_epoch.store(since, Ordering::Release);
     }
 }

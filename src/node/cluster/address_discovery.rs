@@ -15,16 +15,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tracing::info;
-
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::peer::address_book::AddressHint;
-use crate::peer::identity::RemoteIdentity;
-use crate::ring::member::{Address, Endpoints};
-use crate::ring::topology::{Epoch, Topology, decode_text};
-use crate::runtime::lock::Mutex;
-use crate::storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_peer::address_book::AddressHint;
+use kvorum_peer::identity::RemoteIdentity;
+use kvorum_ring::member::{Address, Endpoints};
+use kvorum_ring::topology::{Epoch, Topology, decode_text};
+use kvorum_runtime::info;
+use kvorum_runtime::lock::Mutex;
+use kvorum_storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
 
 use super::Cluster;
 
@@ -39,17 +38,17 @@ const OTHERS_SIZE_MAX: usize = 4 << 10;
 ///  endpoints: host s, clients u16, peers u16
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::node) struct GossipHello {
+pub(crate) struct GossipHello {
     /// The epoch of the sender's topology.
-    pub(in crate::node) epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// Whether that topology lists the receiver.
-    pub(in crate::node) lists_receiver: bool,
+    pub(crate) lists_receiver: bool,
     /// The sender's configured endpoints.
-    pub(in crate::node) own: Endpoints,
+    pub(crate) own: Endpoints,
     /// The address at which it connected to the receiver, if that is not the configured one.
-    pub(in crate::node) found_at: Option<Address>,
+    pub(crate) found_at: Option<Address>,
     /// Members that have moved.
-    pub(in crate::node) moved: Vec<(NodeId, Endpoints)>,
+    pub(crate) moved: Vec<(NodeId, Endpoints)>,
 }
 
 fn put_endpoints(at: &Endpoints, out: &mut impl WireWrite) {
@@ -65,7 +64,7 @@ fn read_endpoints(at: &mut Cursor<'_>) -> Result<Endpoints, WireError> {
 }
 
 impl GossipHello {
-    pub(in crate::node) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u64(self.epoch.0);
         out.put_u8(u8::from(self.lists_receiver));
@@ -83,7 +82,7 @@ impl GossipHello {
     }
 
     /// Ignores trailing bytes, which later builds may add.
-    pub(in crate::node) fn decode(bytes: &[u8]) -> Result<GossipHello, WireError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<GossipHello, WireError> {
         let at = &mut Cursor::new(bytes);
         let (epoch, lists_receiver, own) = (Epoch(at.u64()?), at.u8()? != 0, read_endpoints(at)?);
         let found_at = Address { host: decode_text(at)?, port: at.u16()? };
@@ -107,7 +106,7 @@ struct KnownAddresses {
 
 /// The discovered addresses of members.
 #[derive(Debug)]
-pub(in crate::node) struct AddressChanges {
+pub(crate) struct AddressChanges {
     known: Mutex<KnownAddresses>,
     /// The number of address changes, and how many of them are persisted.
     count: AtomicU64,
@@ -149,7 +148,7 @@ pub(super) fn own_client_address(me: NodeId, moved: &AddressChangeMap) -> Option
 
 impl Cluster {
     /// Builds the hello for `to`. `at` is the address used, if it is not the configured one.
-    pub(in crate::node) fn gossip_hello(&self, to: NodeId, at: Option<&str>) -> GossipHello {
+    pub(crate) fn gossip_hello(&self, to: NodeId, at: Option<&str>) -> GossipHello {
         let topology = self.topology();
         let own = topology.member(self.id).expect("a node knows itself").endpoints();
         let (mut size, mut moved) = (0, Vec::new());
@@ -167,7 +166,7 @@ impl Cluster {
 
     /// Handles the hello of `peer`; `from` is its source address if it opened the connection.
     /// Returns candidate addresses for it and other peers.
-    pub(in crate::node) fn on_gossip_hello(
+    pub(crate) fn on_gossip_hello(
         &self,
         peer: &RemoteIdentity,
         from: Option<IpAddr>,
@@ -205,7 +204,7 @@ impl Cluster {
     }
 
     /// Derives an address hint from the source address of a `peer` that sent no hello.
-    pub(in crate::node) fn hint_from_source(
+    pub(crate) fn hint_from_source(
         &self,
         peer: &RemoteIdentity,
         from: Option<IpAddr>,
@@ -217,7 +216,7 @@ impl Cluster {
     }
 
     /// Records that `node` has responded to peers at `at`.
-    pub(in crate::node) fn record_address(&self, node: NodeId, at: &Address) {
+    pub(crate) fn record_address(&self, node: NodeId, at: &Address) {
         let mut known = self.address_changes.known.lock();
         let mut topology = self.topology.write();
         let Some(before) = topology.member(node).map(|member| member.endpoints()) else { return };
@@ -235,7 +234,7 @@ impl Cluster {
     }
 
     /// Returns the address changes if any is not persisted yet. The caller must persist them.
-    pub(in crate::node) fn take_unpersisted_addresses(&self) -> Option<AddressChangeMap> {
+    pub(crate) fn take_unpersisted_addresses(&self) -> Option<AddressChangeMap> {
         let count = self.address_changes.count();
         let has_changed = self.address_changes.persisted.swap(count, Ordering::AcqRel) != count;
         has_changed.then(|| {
@@ -250,8 +249,8 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::member::Member;
 
     fn at(text: &str) -> Endpoints {
         text.parse().unwrap()

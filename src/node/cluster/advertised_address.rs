@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::ring::member::Address;
-use crate::runtime::lock::RwLock;
+use kvorum_base::id::NodeId;
+use kvorum_ring::member::Address;
+use kvorum_runtime::lock::RwLock;
 
 use super::Cluster;
 
@@ -34,7 +34,7 @@ pub type MemberPorts = BTreeMap<NodeId, ListenerPorts>;
 
 /// The current advertised addresses.
 #[derive(Debug)]
-pub(in crate::node) struct AdvertisedAddresses {
+pub(crate) struct AdvertisedAddresses {
     addresses: RwLock<Arc<ClientAddresses>>,
     ports: RwLock<Arc<MemberPorts>>,
 }
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     /// Records the advertised address of `peer`; `None` if clients use its peer address.
-    pub(in crate::node) fn set_client_address(&self, peer: NodeId, address: Option<&Address>) {
+    pub(crate) fn set_client_address(&self, peer: NodeId, address: Option<&Address>) {
         let mut advertised = self.advertised.addresses.write();
         if advertised.get(&peer) != address {
             let all = Arc::make_mut(&mut advertised);

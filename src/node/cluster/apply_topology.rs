@@ -1,6 +1,6 @@
 //! Validates a new topology and applies it to the cluster view.
 //!
-//! [`crate::node::topology::apply`] calls these methods and updates the other components.
+//! [`crate::topology::apply`] calls these methods and updates the other components.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,12 +8,12 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::anti_entropy::ownership::Ownership;
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::limits::REPLICAS_MAX;
-use crate::node::engine::Engine;
-use crate::ring::topology::{Epoch, MigrationStage, Placement, Topology};
+use crate::engine::Engine;
+use kvorum_anti_entropy::ownership::Ownership;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_ring::topology::{Epoch, MigrationStage, Placement, Topology};
 
 use super::Cluster;
 use super::unsettled::compute_ownership;
@@ -60,7 +60,7 @@ fn is_within_replica_limit(placement: &Placement) -> bool {
 }
 
 /// The peer address of each member.
-pub(in crate::node) fn peer_addresses(topology: &Topology) -> BTreeMap<NodeId, String> {
+pub(crate) fn peer_addresses(topology: &Topology) -> BTreeMap<NodeId, String> {
     let members = topology.members().iter();
     members.map(|member| (member.node, member.endpoints().for_peers().to_string())).collect()
 }
@@ -70,10 +70,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The reason why it cannot.
-    pub(in crate::node) fn check_topology(
-        &self,
-        topology: &Topology,
-    ) -> Result<(), ApplyTopologyError> {
+    pub(crate) fn check_topology(&self, topology: &Topology) -> Result<(), ApplyTopologyError> {
         let own = self.topology();
         if (topology.id(), topology.main_vnodes()) != (own.id(), own.main_vnodes()) {
             return Err(ApplyTopologyError::Foreign);
@@ -92,7 +89,7 @@ impl Cluster {
     }
 
     /// Whether to request the topology now from a peer that has `epoch`. Rate-limited.
-    pub(in crate::node) fn should_request_topology(&self, epoch: Epoch) -> bool {
+    pub(crate) fn should_request_topology(&self, epoch: Epoch) -> bool {
         if epoch <= self.topology().epoch() || self.config_check.is_removed() {
             return false;
         }
@@ -107,7 +104,7 @@ impl Cluster {
     }
 
     /// The vnodes that this node serves in `topology` but has not received under the current one.
-    pub(in crate::node) fn missing_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
+    pub(crate) fn missing_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
         let me = self.routes.me();
         let serves = |vnode: &VnodeId| {
             let placement = topology.placement(*vnode);
@@ -123,7 +120,7 @@ impl Cluster {
     }
 
     /// Vnodes that are new in `topology` and cannot have been written to yet.
-    pub(in crate::node) fn fresh_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
+    pub(crate) fn fresh_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
         let unused =
             topology.keyspace_rings().iter().filter(|ring| !topology.keyspaces().uses(**ring));
         let vnodes = unused.flat_map(|ring| ring.vnodes());
@@ -131,13 +128,13 @@ impl Cluster {
     }
 
     /// The vnodes assigned to this node now but not in `topology`.
-    pub(in crate::node) fn released_vnodes(&self, topology: &Topology) -> Vec<VnodeId> {
+    pub(crate) fn released_vnodes(&self, topology: &Topology) -> Vec<VnodeId> {
         self.assigned_vnodes().filter(|vnode| !topology.placement(*vnode).names(self.id)).collect()
     }
 
     /// The vnodes of which this node is a non-serving replica, and whose serving replicas have all
     /// of its data.
-    pub(in crate::node) fn droppable_vnodes(&self) -> Vec<VnodeId> {
+    pub(crate) fn droppable_vnodes(&self) -> Vec<VnodeId> {
         let me = self.routes.me();
         let non_serving = self.replica_vnodes().filter(|&vnode| !self.routes.is_serving(vnode, me));
         self.unsettled
@@ -150,21 +147,21 @@ impl Cluster {
     }
 
     /// The vnodes that this node has received: each with its source and the epoch of its placement.
-    pub fn transferred_vnodes(&self) -> Vec<(VnodeId, NodeId, Epoch)> {
+    pub(crate) fn transferred_vnodes(&self) -> Vec<(VnodeId, NodeId, Epoch)> {
         self.unsettled.read(|pending| {
             pending.copied().map(|(vnode, from, epoch)| (vnode, from, Epoch(epoch))).collect()
         })
     }
 
     /// The peers that `topology` no longer lists.
-    pub(in crate::node) fn departing_peers(&self, topology: &Topology) -> Vec<MemberIndex> {
+    pub(crate) fn departing_peers(&self, topology: &Topology) -> Vec<MemberIndex> {
         let stays = |peer: &MemberIndex| topology.member(self.routes.node(*peer)).is_some();
         self.peers().filter(|peer| !stays(peer)).collect()
     }
 
     /// Applies a [checked](Cluster::check_topology) `topology`. Nothing may still be in flight to
     /// [departing peers](Cluster::departing_peers).
-    pub(in crate::node) fn apply_topology(&self, topology: Topology) {
+    pub(crate) fn apply_topology(&self, topology: Topology) {
         for peer in self.departing_peers(&topology) {
             self.config_check.forget(peer);
             self.members.forget(peer);
@@ -183,7 +180,7 @@ impl Cluster {
 
     /// Gives the store the members, and marks the vnodes of which this node is the only replica.
     /// Their writes are not replicated.
-    pub(in crate::node) fn mark_only_replicas(&self, engine: &Engine) {
+    pub(crate) fn mark_only_replicas(&self, engine: &Engine) {
         let peers = self.peers().map(|peer| self.routes.node(peer));
         engine.store.set_members([self.id].into_iter().chain(peers).collect());
         engine.store.set_single_node(self.routes.members() == 1);
@@ -193,7 +190,7 @@ impl Cluster {
     }
 
     /// The vnodes that this node now stores, and their other replicas.
-    pub(in crate::node) fn ownership(&self) -> Ownership {
+    pub(crate) fn ownership(&self) -> Ownership {
         compute_ownership(&self.routes, &self.topology(), &self.active_contracts.contracts)
     }
 }

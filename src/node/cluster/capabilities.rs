@@ -3,23 +3,23 @@
 
 /// A feature that a peer may lack. The value is its bit in the handshake, and never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum Capability {
+pub(crate) enum Capability {
     /// GC watermarks.
     GcWatermarks = 0,
     /// Transactions: several records that form one change.
     Txns = 1,
     /// More than one database.
     Databases = 2,
-    /// A single coordinator for all vnodes ([`crate::ring::layout`]). Depends on the node's
+    /// A single coordinator for all vnodes ([`kvorum_ring::layout`]). Depends on the node's
     /// settings, not only on its release.
     LayoutTogether = 3,
     /// Large records sent in fragments, and acknowledgements that skip them.
     LargeRecords = 4,
-    /// [Flush markers](crate::storage::store::flush_marker).
+    /// Flush markers.
     FlushMarkers = 5,
     /// Cluster-wide pub/sub.
     PubSub = 6,
-    /// Stepping back for a returning coordinator ([`crate::coordinator::handover`]).
+    /// Stepping back for a returning coordinator ([`kvorum_coordinator::handover`]).
     Handover = 7,
     /// Groups of level `linear`.
     Linear = 8,
@@ -29,7 +29,7 @@ pub(in crate::node) enum Capability {
     Users = 10,
     /// Requests for its part of `KV.REPORT`.
     Reports = 12,
-    /// [Author watermarks](crate::causality::watermark).
+    /// [Author watermarks](kvorum_causality::watermark).
     AuthorWatermarks = 13,
     /// Reports of a full disk within a `linear` group.
     LinearDiskFull = 14,
@@ -45,9 +45,9 @@ pub(in crate::node) enum Capability {
     Shards = 19,
     /// Eviction for a peer that asks for it in its heartbeats.
     PeerEviction = 20,
-    /// [Drawn actors](crate::base::id), the [lineage](crate::membership::lineage), and resume points.
+    /// [Drawn actors](kvorum_base::id), the [lineage](kvorum_membership::lineage), and resume points.
     Lineage = 21,
-    /// [Region handover](crate::coordinator::region_handover), and catch-ups between regions.
+    /// [Region handover](kvorum_coordinator::region_handover), and catch-ups between regions.
     RegionHandover = 23,
     /// The state of the disk in heartbeats.
     DiskStalls = 25,
@@ -65,11 +65,11 @@ pub(in crate::node) enum Capability {
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::node) struct Capabilities(pub(in crate::node) u64);
+pub(crate) struct Capabilities(pub(crate) u64);
 
 impl Capabilities {
     /// All that this release implements.
-    pub(in crate::node) const SUPPORTED: Capabilities = Capabilities::of(&[
+    pub(crate) const SUPPORTED: Capabilities = Capabilities::of(&[
         Capability::GcWatermarks,
         Capability::Txns,
         Capability::MultiKey,
@@ -101,7 +101,7 @@ impl Capabilities {
     ]);
 
     /// What is assumed of a peer until its first handshake.
-    pub(in crate::node) const ASSUMED: Capabilities =
+    pub(crate) const ASSUMED: Capabilities =
         Capabilities::of(&[Capability::Databases, Capability::MultiKey]);
 
     const fn of(list: &[Capability]) -> Capabilities {
@@ -111,11 +111,11 @@ impl Capabilities {
         }
     }
 
-    pub(in crate::node) const fn has(self, capability: Capability) -> bool {
+    pub(crate) const fn has(self, capability: Capability) -> bool {
         self.0 >> capability as u8 & 1 != 0
     }
 
-    pub(in crate::node) const fn without(self, capability: Capability) -> Capabilities {
+    pub(crate) const fn without(self, capability: Capability) -> Capabilities {
         Capabilities(self.0 & !(1 << capability as u8))
     }
 }

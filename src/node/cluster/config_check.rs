@@ -12,15 +12,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
-use tracing::{error, info};
 
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, NodeId};
-use crate::peer::inbox::LinkRejection;
-use crate::ring::contract::Contract;
-use crate::ring::topology::{Epoch, MEMBERS_MAX};
-use crate::runtime::lock::Mutex;
-use crate::storage::node_state::NodeState;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_peer::inbox::LinkRejection;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::{error, info};
+use kvorum_storage::node_state::NodeState;
 
 use super::Cluster;
 use super::config_fingerprint::ConfigFingerprint;
@@ -39,7 +39,7 @@ enum PeerConfig {
 
 /// Why this node does not link with a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum PeerMismatch {
+pub(crate) enum PeerMismatch {
     Settings,
     /// See [`KeyspaceSummary::conflict`].
     Keyspaces,
@@ -47,7 +47,7 @@ pub(in crate::node) enum PeerMismatch {
 
 impl PeerMismatch {
     /// The cause, phrased to stand between "this node" and the peers.
-    pub(in crate::node) fn phrase(self) -> &'static str {
+    pub(crate) fn phrase(self) -> &'static str {
         match self {
             PeerMismatch::Settings => "was started with other settings than",
             PeerMismatch::Keyspaces => "has keyspaces that are unrelated to those of",
@@ -57,7 +57,7 @@ impl PeerMismatch {
 
 /// Results of the configuration checks, and whether this node is still a member.
 #[derive(Debug)]
-pub(in crate::node) struct ConfigCheck {
+pub(crate) struct ConfigCheck {
     /// Indexed by member index.
     peers: [Mutex<PeerConfig>; MEMBERS_MAX],
     any_differs: AtomicBool,
@@ -99,7 +99,7 @@ const fn is_eligible_by_config(
 }
 
 impl ConfigCheck {
-    pub(in crate::node) fn new(members: usize) -> ConfigCheck {
+    pub(crate) fn new(members: usize) -> ConfigCheck {
         ConfigCheck {
             peers: std::array::from_fn(|_| Mutex::default()),
             any_differs: AtomicBool::new(false),
@@ -119,17 +119,17 @@ impl ConfigCheck {
     }
 
     /// Whether the check allows this node to be quorum-eligible.
-    pub(in crate::node) fn is_compatible(&self) -> bool {
+    pub(crate) fn is_compatible(&self) -> bool {
         self.is_compatible.load(Ordering::Acquire) && !self.is_removed()
     }
 
     /// Marks this node as removed, which ends its quorum eligibility. Returns whether that is new.
-    pub(in crate::node) fn mark_removed(&self) -> bool {
+    pub(crate) fn mark_removed(&self) -> bool {
         !self.is_removed.swap(true, Ordering::AcqRel)
     }
 
     /// Whether this node was removed from the cluster.
-    pub(in crate::node) fn is_removed(&self) -> bool {
+    pub(crate) fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Acquire)
     }
 }
@@ -160,7 +160,7 @@ fn choose_seed_owner(
 
 impl Cluster {
     /// Records whether `peer` denies this node's membership. Returns whether that changed.
-    pub(in crate::node) fn set_disowned(&self, peer: MemberIndex, is_disowned: bool) -> bool {
+    pub(crate) fn set_disowned(&self, peer: MemberIndex, is_disowned: bool) -> bool {
         self.config_check.disowned_by[usize::from(peer)].swap(is_disowned, Ordering::AcqRel)
             != is_disowned
     }
@@ -168,7 +168,7 @@ impl Cluster {
     /// Whether this node may have been removed while it was down, or is not known yet: a peer
     /// denies its membership, and it has no link to one that accepts it. If the topology has never
     /// changed, that peer is wrong.
-    pub(in crate::node) fn is_possibly_removed(&self) -> bool {
+    pub(crate) fn is_possibly_removed(&self) -> bool {
         let disowns =
             |peer| self.config_check.disowned_by[usize::from(peer)].load(Ordering::Acquire);
         self.peers().any(disowns)
@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     /// The fingerprint of this node's settings.
-    pub(in crate::node) fn config_fingerprint(&self) -> ConfigFingerprint {
+    pub(crate) fn config_fingerprint(&self) -> ConfigFingerprint {
         let topology = self.topology();
         ConfigFingerprint::new(
             &topology,
@@ -193,7 +193,7 @@ impl Cluster {
     ///
     /// # Errors
     /// They differ; the error says how.
-    pub(in crate::node) fn check_peer_config(
+    pub(crate) fn check_peer_config(
         &self,
         node_state: &NodeState,
         peer: MemberIndex,
@@ -318,7 +318,7 @@ impl Cluster {
 
     /// Re-evaluates whether the peers' settings allow this node to be quorum-eligible. Returns
     /// whether that changed.
-    pub(in crate::node) fn update_config_check(&self) -> bool {
+    pub(crate) fn update_config_check(&self) -> bool {
         let check = &self.config_check;
         let was_compatible = check.is_compatible.load(Ordering::Acquire);
         if was_compatible && !check.any_differs.load(Ordering::Acquire)
@@ -368,7 +368,7 @@ impl Cluster {
     }
 
     /// What separates this node from its [`differing_peers`](Self::differing_peers).
-    pub(in crate::node) fn peer_mismatch(&self) -> PeerMismatch {
+    pub(crate) fn peer_mismatch(&self) -> PeerMismatch {
         let unrelated = self.peers_matching(|config| {
             matches!(config, PeerConfig::Differs(PeerMismatch::Keyspaces))
         });

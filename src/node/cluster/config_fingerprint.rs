@@ -10,23 +10,23 @@
 //! It follows the base fields of the handshake. The first release neither sends nor reads it.
 //!
 //! Two nodes agree on R and W if they have one contract in common, so a running cluster can move
-//! from one contract to another ([`crate::coordinator::quorum`]). The tags of secrets only report
-//! the progress of a rotation; authentication uses proofs ([`crate::peer::hello`]). Every tag
+//! from one contract to another ([`kvorum_coordinator::quorum`]). The tags of secrets only report
+//! the progress of a rotation; authentication uses proofs ([`kvorum_peer::hello`]). Every tag
 //! includes the nonce, so two handshakes share no tag.
 //!
 //! The hash seed is derived from the cluster's original secret
-//! ([`crate::storage::node_state::cluster_identity`]). A node with an empty data directory that
+//! ([`kvorum_storage::node_state::cluster_identity`]). A node with an empty data directory that
 //! knows only a later secret learns the seed here. Links are not encrypted, so the seed is sent
 //! masked, once per secret.
 
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::peer::options::ClusterSecret;
-use crate::ring::contract::Contract;
-use crate::ring::topology::Topology;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_peer::options::ClusterSecret;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::topology::Topology;
 
 /// One or two values, the active one first.
 pub(super) type ShortList<T> = SmallVec<[T; 2]>;
@@ -36,7 +36,7 @@ const LIST_LEN_MAX: u8 = 8;
 
 /// A node's settings that must match its peers'.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::node) struct ConfigFingerprint {
+pub(crate) struct ConfigFingerprint {
     vnodes: u16,
     members_hash: u64,
     zones_hash: u64,
@@ -51,7 +51,7 @@ pub(in crate::node) struct ConfigFingerprint {
 
 impl ConfigFingerprint {
     /// Builds the fingerprint of these settings. `nonce` must be fresh.
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         topology: &Topology,
         contracts: ShortList<Contract>,
         secrets: &[ClusterSecret],
@@ -77,7 +77,7 @@ impl ConfigFingerprint {
         }
     }
 
-    pub(in crate::node) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.vnodes);
         out.put_u64(self.members_hash);
         out.put_u64(self.zones_hash);
@@ -95,9 +95,7 @@ impl ConfigFingerprint {
 
     /// Decodes the fingerprint from the rest of a handshake; `None` if an earlier release sent
     /// none.
-    pub(in crate::node) fn decode(
-        at: &mut Cursor<'_>,
-    ) -> Result<Option<ConfigFingerprint>, WireError> {
+    pub(crate) fn decode(at: &mut Cursor<'_>) -> Result<Option<ConfigFingerprint>, WireError> {
         if at.is_empty() {
             return Ok(None);
         }
@@ -241,7 +239,7 @@ fn describe_mismatch(me: NodeId, one: String, peer: NodeId, other: String) -> St
 }
 
 /// The flags that configure these contracts.
-pub(crate) fn flags_of(contracts: &[Contract]) -> String {
+pub fn flags_of(contracts: &[Contract]) -> String {
     let flags = |contract: &Contract| match contract.linear_fsync() {
         Some(fsync) => format!("--level linear --linear-fsync {}", fsync.name()),
         None => format!("--r {} --w {}", contract.r(), contract.w()),
@@ -272,7 +270,7 @@ fn keyed_hash(purpose: &str, of: &[u8], nonce: u64) -> u64 {
 mod tests {
     use smallvec::smallvec;
 
-    use crate::ring::member::Member;
+    use kvorum_ring::member::Member;
 
     use super::*;
 

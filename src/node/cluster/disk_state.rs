@@ -1,4 +1,4 @@
-//! The state of this node's disk and of its peers' disks ([`crate::membership::disk_stall`]).
+//! The state of this node's disk and of its peers' disks ([`kvorum_membership::disk_stall`]).
 //!
 //! Invariant: nothing here takes a lock that a thread may hold while it waits for the disk.
 
@@ -8,27 +8,28 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::membership::disk_stall::{DiskVerdict, PeerCover};
-use crate::membership::heartbeat::GossipReport;
-use crate::runtime::lock::Mutex;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_membership::disk_stall::{DiskVerdict, PeerCover};
+use kvorum_membership::heartbeat::GossipReport;
+use kvorum_runtime::lock::Mutex;
 
 use super::Cluster;
 
 /// This node's disk, and what the node has done about it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct DiskStatus {
+pub struct DiskStatus {
+    /// What this node concludes about its disk.
     pub verdict: DiskVerdict,
     /// Since when the node has been waiting for its links, after it had stepped down.
-    pub(in crate::node) relinking_since: Option<MonotonicMs>,
+    pub(crate) relinking_since: Option<MonotonicMs>,
     /// Stalls since the process started.
     pub stalls: u64,
 }
 
 impl DiskStatus {
     /// Takes the detector's verdict. Returns whether a stall begins with it.
-    pub(in crate::node) fn record(&mut self, verdict: DiskVerdict) -> bool {
+    pub(crate) fn record(&mut self, verdict: DiskVerdict) -> bool {
         let has_stalled = verdict.is_stalled && !self.verdict.is_stalled;
         self.verdict = verdict;
         self.stalls += u64::from(has_stalled);
@@ -36,12 +37,12 @@ impl DiskStatus {
     }
 
     /// Whether the node serves no data, and is not quorum-eligible.
-    pub(crate) fn has_stepped_down(&self) -> bool {
+    pub fn has_stepped_down(&self) -> bool {
         self.verdict.must_step_down || self.relinking_since.is_some()
     }
 
     /// Why the disk makes the node unready, phrased to follow "this node …".
-    pub(crate) fn unready_reason(&self) -> Option<&'static str> {
+    pub fn unready_reason(&self) -> Option<&'static str> {
         match self.has_stepped_down() {
             true => Some("has stepped down because its disk has stalled"),
             false => self.verdict.is_hung.then_some("waits for its disk, which has stalled"),
@@ -51,7 +52,7 @@ impl DiskStatus {
 
 /// What the disk watchdog shares with the rest of the node.
 #[derive(Debug, Default)]
-pub(crate) struct SharedDiskState {
+pub struct SharedDiskState {
     status: watch::Sender<DiskStatus>,
     timeout_ms: AtomicU64,
     /// The reports of the live peers. A copy, because the gossip thread may wait for the disk
@@ -60,17 +61,18 @@ pub(crate) struct SharedDiskState {
 }
 
 impl SharedDiskState {
-    pub(crate) fn status(&self) -> DiskStatus {
+    /// The current status.
+    pub fn status(&self) -> DiskStatus {
         *self.status.borrow()
     }
 
     /// Waits for a status that `is_wanted`. Cancel-safe.
-    pub(crate) async fn wait_for(&self, is_wanted: fn(&DiskStatus) -> bool) {
+    pub async fn wait_for(&self, is_wanted: fn(&DiskStatus) -> bool) {
         // The sender lives as long as `self`.
         let _ = self.status.subscribe().wait_for(is_wanted).await;
     }
 
-    pub(in crate::node) fn update(&self, change: impl FnOnce(&mut DiskStatus)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut DiskStatus)) {
         self.status.send_if_modified(|status| {
             let before = *status;
             change(status);
@@ -79,16 +81,16 @@ impl SharedDiskState {
     }
 
     /// Sets `disk-stall-timeout`.
-    pub(crate) fn set_timeout(&self, timeout: Duration) {
+    pub fn set_timeout(&self, timeout: Duration) {
         self.timeout_ms.store(timeout.as_millis() as u64, Ordering::Relaxed);
     }
 
-    pub(in crate::node) fn timeout_ms(&self) -> u64 {
+    pub(crate) fn timeout_ms(&self) -> u64 {
         self.timeout_ms.load(Ordering::Relaxed)
     }
 
     /// Records the report of a live peer, or with `None` that it is not alive.
-    pub(in crate::node) fn set_peer(&self, peer: NodeId, report: Option<GossipReport>) {
+    pub(crate) fn set_peer(&self, peer: NodeId, report: Option<GossipReport>) {
         match report {
             Some(report) => self.peers.lock().insert(peer, report),
             None => self.peers.lock().remove(&peer),
@@ -98,7 +100,7 @@ impl SharedDiskState {
 
 impl Cluster {
     /// The reports of the peers that are alive.
-    pub(in crate::node) fn live_reports(&self) -> BTreeMap<MemberIndex, GossipReport> {
+    pub(crate) fn live_reports(&self) -> BTreeMap<MemberIndex, GossipReport> {
         let peers = self.disk.peers.lock();
         peers
             .iter()
@@ -107,7 +109,7 @@ impl Cluster {
     }
 
     /// How well the peers whose disks take at most `wait_ms_max` can serve without this node.
-    pub(in crate::node) fn peer_cover(&self, wait_ms_max: u64) -> PeerCover {
+    pub(crate) fn peer_cover(&self, wait_ms_max: u64) -> PeerCover {
         let mut fast = self.live_reports();
         fast.retain(|_, report| u64::from(report.disk_wait_ms) <= wait_ms_max);
         let is_covered = |vnode: VnodeId| {

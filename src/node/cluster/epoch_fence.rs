@@ -16,14 +16,14 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::base::id::MemberIndex;
-use crate::ring::topology::{Epoch, MEMBERS_MAX};
+use kvorum_base::id::MemberIndex;
+use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
 
 use super::Cluster;
 
 /// The applied epochs of this node and its peers, and the resulting fence.
 #[derive(Debug)]
-pub(in crate::node) struct EpochFences {
+pub(crate) struct EpochFences {
     /// The applied epoch that each peer has announced; 0 if it has not on the current link.
     peer_epochs: [AtomicU64; MEMBERS_MAX],
     applied: AtomicU64,
@@ -45,18 +45,18 @@ impl EpochFences {
 
 impl Cluster {
     /// The oldest epoch by which a request in flight here can have been routed.
-    pub(in crate::node) fn applied_epoch(&self) -> Epoch {
+    pub(crate) fn applied_epoch(&self) -> Epoch {
         Epoch(self.fences.applied.load(Ordering::Acquire))
     }
 
     /// Records that no request routed by a topology older than `epoch` is in flight here.
-    pub(in crate::node) fn set_applied_epoch(&self, epoch: Epoch) {
+    pub(crate) fn set_applied_epoch(&self, epoch: Epoch) {
         self.fences.applied.fetch_max(epoch.0, Ordering::AcqRel);
     }
 
     /// Handles a new link to `peer`, which is fenced at `fenced`. Returns whether this node is
     /// behind.
-    pub(in crate::node) fn check_peer_fence(&self, peer: MemberIndex, fenced: Epoch) -> bool {
+    pub(crate) fn check_peer_fence(&self, peer: MemberIndex, fenced: Epoch) -> bool {
         self.fences.peer_epochs[usize::from(peer)].store(0, Ordering::Release);
         let is_behind = fenced > self.topology().epoch();
         if is_behind {
@@ -77,12 +77,12 @@ impl Cluster {
     }
 
     /// Records the applied epoch of `peer`.
-    pub(in crate::node) fn set_peer_applied_epoch(&self, peer: MemberIndex, epoch: Epoch) {
+    pub(crate) fn set_peer_applied_epoch(&self, peer: MemberIndex, epoch: Epoch) {
         self.fences.peer_epochs[usize::from(peer)].store(epoch.0, Ordering::Release);
     }
 
     /// Whether this node or a peer is known to have a later topology than that of `epoch`.
-    pub(in crate::node) fn is_outdated(&self, epoch: Epoch) -> bool {
+    pub(crate) fn is_outdated(&self, epoch: Epoch) -> bool {
         let epoch_of =
             |peer: MemberIndex| self.fences.peer_epochs[usize::from(peer)].load(Ordering::Acquire);
         self.topology().epoch() > epoch || self.peers().any(|peer| epoch_of(peer) > epoch.0)
@@ -90,7 +90,7 @@ impl Cluster {
 
     /// Whether the cluster may have a later topology than this node: a peer has one, or this node's
     /// data directory is new and it has met no peer.
-    pub(in crate::node) fn may_lack_topology(&self) -> bool {
+    pub(crate) fn may_lack_topology(&self) -> bool {
         self.is_behind()
             || self.is_outdated(self.topology().epoch())
             || self.unsettled.read(|pending| pending.has_met_no_peer())
@@ -98,7 +98,7 @@ impl Cluster {
 
     /// Advances the fence to the lowest applied epoch of this node and its linked peers. Returns
     /// whether it moved.
-    pub(in crate::node) fn advance_fence(&self, is_linked: impl Fn(MemberIndex) -> bool) -> bool {
+    pub(crate) fn advance_fence(&self, is_linked: impl Fn(MemberIndex) -> bool) -> bool {
         let peer_epoch =
             |peer: MemberIndex| self.fences.peer_epochs[usize::from(peer)].load(Ordering::Acquire);
         let peers = self.peers().filter(|&peer| is_linked(peer)).map(peer_epoch);

@@ -1,22 +1,21 @@
-//! Coordinator handover while a node returns or shuts down ([`crate::coordinator::handover`]).
+//! Coordinator handover while a node returns or shuts down ([`kvorum_coordinator::handover`]).
 //!
-//! Its state travels in [`Message::Status`](crate::peer::message::Message::Status), after the
+//! Its state travels in [`Message::Status`](kvorum_peer::message::Message::Status), after the
 //! quorum eligibility byte. Earlier releases neither send nor read it, and are not waited for.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tracing::warn;
-
-use crate::anti_entropy::pending_sync::partial_repair::RepairStatus;
-use crate::base::id::{MemberIndex, NodeId};
-use crate::base::time::MonotonicMs;
-use crate::base::wire::Cursor;
-use crate::coordinator::handover::{CoordinatorHandover, DeathVote};
-use crate::node::engine::Engine;
-use crate::ring::topology::{Epoch, MEMBERS_MAX};
-use crate::runtime::lock::Mutex;
-use crate::runtime::thread;
+use crate::engine::Engine;
+use kvorum_anti_entropy::pending_sync::partial_repair::RepairStatus;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_base::wire::Cursor;
+use kvorum_coordinator::handover::{CoordinatorHandover, DeathVote};
+use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::thread;
+use kvorum_runtime::warn;
 
 use super::Cluster;
 
@@ -52,27 +51,27 @@ const STOPPED: u8 = 3;
 
 /// The status that a node sends to one peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) struct StatusMessage {
-    pub(in crate::node) is_eligible: bool,
+pub(crate) struct StatusMessage {
+    pub(crate) is_eligible: bool,
     /// The sender accepts no more hints.
-    pub(in crate::node) is_full: bool,
+    pub(crate) is_full: bool,
     /// The sender's WAL is not writable.
-    pub(in crate::node) is_log_failing: bool,
-    pub(in crate::node) repair: RepairStatus,
-    pub(in crate::node) step_back: bool,
-    pub(in crate::node) stepped_back: bool,
+    pub(crate) is_log_failing: bool,
+    pub(crate) repair: RepairStatus,
+    pub(crate) step_back: bool,
+    pub(crate) stepped_back: bool,
     /// The sender's view of a third member.
-    pub(in crate::node) lost_member: Option<(NodeId, DeathVote)>,
+    pub(crate) lost_member: Option<(NodeId, DeathVote)>,
     /// The sender's applied and fenced epochs (`super::epoch_fence`).
-    pub(in crate::node) applied_epoch: Epoch,
-    pub(in crate::node) fenced: Epoch,
+    pub(crate) applied_epoch: Epoch,
+    pub(crate) fenced: Epoch,
 }
 
 /// Encoded size of a status message.
 const STATUS_SIZE: usize = 23;
 
 impl StatusMessage {
-    pub(in crate::node) fn encode(self) -> [u8; STATUS_SIZE] {
+    pub(crate) fn encode(self) -> [u8; STATUS_SIZE] {
         let handover = (u8::from(self.step_back) * STEP_BACK)
             | (u8::from(self.stepped_back) * STEPPED_BACK)
             | (u8::from(self.is_log_failing) * LOG_FAILING)
@@ -104,7 +103,7 @@ impl StatusMessage {
         status
     }
 
-    pub(in crate::node) fn decode(body: &[u8]) -> StatusMessage {
+    pub(crate) fn decode(body: &[u8]) -> StatusMessage {
         let [handover, last] = [2, 22].map(|at| body.get(at).copied().unwrap_or_default());
         let belief = match body.get(3) {
             Some(1) => Some(DeathVote::Dead),
@@ -144,7 +143,7 @@ impl StatusMessage {
 
 /// This node's handover state.
 #[derive(Debug)]
-pub(in crate::node) struct HandoverState {
+pub(crate) struct HandoverState {
     own: Mutex<CoordinatorHandover>,
     /// Whether forwarded requests are queued instead of executed.
     is_on_standby: AtomicBool,
@@ -189,7 +188,7 @@ impl HandoverState {
 
 impl Cluster {
     /// Whether forwarded requests must wait because not all peers have stepped back.
-    pub(in crate::node) fn is_on_standby(&self) -> bool {
+    pub(crate) fn is_on_standby(&self) -> bool {
         self.handover.is_on_standby.load(Ordering::Acquire)
     }
 
@@ -199,28 +198,28 @@ impl Cluster {
     }
 
     /// Whether new requests must wait until the peers have taken over coordination.
-    pub(in crate::node) fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         matches!(self.handover.shutdown_phase.load(Ordering::Acquire), DRAINING | ANNOUNCING)
     }
 
     /// Starts the shutdown: no new request is executed here.
-    pub(in crate::node) fn begin_leaving(&self, engine: &Engine) {
+    pub(crate) fn begin_leaving(&self, engine: &Engine) {
         self.handover.shutdown_phase.store(DRAINING, Ordering::Release);
         self.update_local_state(engine);
     }
 
     /// Allows the shutdown to be announced, once all local writes have been sent to the peers.
-    pub(in crate::node) fn allow_leave_announcement(&self) {
+    pub(crate) fn allow_leave_announcement(&self) {
         self.handover.shutdown_phase.store(ANNOUNCING, Ordering::Release);
     }
 
     /// Ends the handover: requests no longer wait here.
-    pub(in crate::node) fn finish_leaving(&self) {
+    pub(crate) fn finish_leaving(&self) {
         self.handover.shutdown_phase.store(STOPPED, Ordering::Release);
     }
 
     /// Records whether `peer` steps back on request.
-    pub(in crate::node) fn set_supports_handover(&self, peer: MemberIndex, is_supported: bool) {
+    pub(crate) fn set_supports_handover(&self, peer: MemberIndex, is_supported: bool) {
         self.handover.supports_handover[usize::from(peer)].store(is_supported, Ordering::Release);
     }
 
@@ -243,7 +242,7 @@ impl Cluster {
 
     /// Whether this node is quorum-eligible and has declared `peer` dead, so that others may
     /// coordinate in its place.
-    pub(in crate::node) fn has_replaced(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn has_replaced(&self, peer: MemberIndex) -> bool {
         self.routes.reachability(self.routes.me()).is_quorum_eligible()
             && self.has_declared_dead(peer)
     }
@@ -262,13 +261,13 @@ impl Cluster {
     }
 
     /// Whether `peer` has been silent long enough to have been paused.
-    pub(in crate::node) fn may_have_paused(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn may_have_paused(&self, peer: MemberIndex) -> bool {
         let view = self.gossip_view(self.routes.node(peer), self.monotonic_now());
         view.is_none_or(|view| view.silence_ms >= PAUSE_THRESHOLD_MS)
     }
 
     /// Handles a reconnected `peer` that replaced this node as coordinator in the meantime.
-    pub(in crate::node) fn on_replaced(&self, peer: MemberIndex, engine: &Engine) {
+    pub(crate) fn on_replaced(&self, peer: MemberIndex, engine: &Engine) {
         // If each declared the other dead, neither has priority.
         if self.routes.reachability(peer).is_quorum_eligible()
             && self.is_quorum_eligible(engine)
@@ -285,7 +284,7 @@ impl Cluster {
     /// This node's region has gained a node, perhaps the one that completes its write quorum.
     /// Another region may have coordinated until now. Returns whether the peers must be asked to
     /// step back.
-    pub(in crate::node) fn reclaim_for_region(&self, engine: &Engine) -> bool {
+    pub(crate) fn reclaim_for_region(&self, engine: &Engine) -> bool {
         let must_reclaim = self.is_quorum_eligible(engine) && self.may_displace_a_region();
         if must_reclaim {
             self.begin_handover(true);
@@ -297,7 +296,7 @@ impl Cluster {
     /// Records a gossip tick. After a long gap this node was paused and may have been replaced, so
     /// it stays on standby until all peers have stepped back. Returns whether they must be asked
     /// to.
-    pub(in crate::node) fn detect_pause(&self, engine: &Engine) -> bool {
+    pub(crate) fn detect_pause(&self, engine: &Engine) -> bool {
         let now = self.monotonic_now();
         let may_be_replaced = self.has_undetected_pause(now) && self.is_quorum_eligible(engine);
         if may_be_replaced {
@@ -311,14 +310,14 @@ impl Cluster {
 
     /// Whether this node was paused before `now` and the gossip thread has not handled that yet.
     #[inline]
-    pub(in crate::node) fn has_undetected_pause(&self, now: MonotonicMs) -> bool {
+    pub(crate) fn has_undetected_pause(&self, now: MonotonicMs) -> bool {
         now.0.saturating_sub(self.handover.last_gossip_tick.load(Ordering::Acquire))
             >= PAUSE_THRESHOLD_MS
     }
 
     /// Blocks briefly until the gossip thread has handled the pause.
     #[cold]
-    pub(in crate::node) fn wait_for_pause_detection(&self) {
+    pub(crate) fn wait_for_pause_detection(&self) {
         for _ in 0..PAUSE_DETECTION_WAIT_MS {
             if !self.has_undetected_pause(self.monotonic_now()) {
                 return;
@@ -328,19 +327,19 @@ impl Cluster {
     }
 
     /// Whether requests of local clients must also wait until the coordinator is known.
-    pub(in crate::node) fn is_holding_all_requests(&self) -> bool {
+    pub(crate) fn is_holding_all_requests(&self) -> bool {
         self.is_leaving() || self.handover.may_be_replaced.load(Ordering::Acquire)
     }
 
     /// Records that `peer` has stepped back or disconnected. Returns whether it was the last one.
-    pub(in crate::node) fn on_stepped_back(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn on_stepped_back(&self, peer: MemberIndex) -> bool {
         let mut own = self.handover.own.lock();
         own.on_stepped_down(peer);
         self.is_on_standby() && !own.is_pending()
     }
 
     /// The peers that have yet to step back, after dropping those that have timed out.
-    pub(in crate::node) fn pending_step_backs(&self) -> Vec<MemberIndex> {
+    pub(crate) fn pending_step_backs(&self) -> Vec<MemberIndex> {
         let mut own = self.handover.own.lock();
         for peer in own.on_tick(self.monotonic_now()) {
             let peer = self.routes.node(peer);
@@ -350,7 +349,7 @@ impl Cluster {
     }
 
     /// Ends the standby: forwarded requests no longer wait.
-    pub(in crate::node) fn end_standby(&self) {
+    pub(crate) fn end_standby(&self) {
         self.handover.is_on_standby.store(false, Ordering::Release);
         self.handover.may_be_replaced.store(false, Ordering::Release);
     }
@@ -361,26 +360,26 @@ impl Cluster {
     }
 
     /// Records that `peer` is waiting for this node to step back.
-    pub(in crate::node) fn on_step_back_request(&self, peer: MemberIndex) {
+    pub(crate) fn on_step_back_request(&self, peer: MemberIndex) {
         self.handover.awaits_step_back[usize::from(peer)].store(true, Ordering::Release);
     }
 
     /// Whether to step back for `peer` now, which is once it is quorum-eligible here. Clears the
     /// request.
-    pub(in crate::node) fn take_step_back_request(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn take_step_back_request(&self, peer: MemberIndex) -> bool {
         self.routes.reachability(peer).is_quorum_eligible()
             && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel)
     }
 
     /// This node's repair status. It counts as far behind until its handover has begun.
-    pub(in crate::node) fn repair_status(&self, engine: &Engine) -> RepairStatus {
+    pub(crate) fn repair_status(&self, engine: &Engine) -> RepairStatus {
         let status =
             self.unsettled.read(|it| it.repair_status(engine.node_state.has_sole_copies()));
         RepairStatus { is_far_behind: self.is_far_behind(self.routes.me()), ..status }
     }
 
     /// Records whether this node has hints that `peer` has not acknowledged.
-    pub(in crate::node) fn set_owed_hints(&self, peer: MemberIndex, is_owed: bool) {
+    pub(crate) fn set_owed_hints(&self, peer: MemberIndex, is_owed: bool) {
         self.handover.is_owed_hints[usize::from(peer)].store(is_owed, Ordering::Release);
     }
 
@@ -390,13 +389,13 @@ impl Cluster {
     }
 
     /// Whether the last status message for `peer` had this repair status.
-    pub(in crate::node) fn has_announced(&self, peer: MemberIndex, status: RepairStatus) -> bool {
+    pub(crate) fn has_announced(&self, peer: MemberIndex, status: RepairStatus) -> bool {
         self.handover.sent_repair_status.lock()[usize::from(peer)]
             == self.with_hints_for(peer, status)
     }
 
     /// Builds this node's status message for `peer`.
-    pub(in crate::node) fn status_for(&self, peer: MemberIndex, engine: &Engine) -> StatusMessage {
+    pub(crate) fn status_for(&self, peer: MemberIndex, engine: &Engine) -> StatusMessage {
         let is_silent = self.handover.shutdown_phase.load(Ordering::Acquire) == DRAINING;
         let repair = self.with_hints_for(peer, self.repair_status(engine));
         self.handover.sent_repair_status.lock()[usize::from(peer)] = repair;

@@ -9,12 +9,12 @@
 //! Releases only append fields. A reader ignores what follows the fields that it knows, and takes
 //! the default for those that are missing.
 
-use crate::base::id::Boot;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::membership::incarnation::{Incarnation, IncarnationTable};
-use crate::membership::lineage::Lineage;
-use crate::ring::member::Address;
-use crate::ring::topology::{Epoch, decode_text};
+use kvorum_base::id::Boot;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_membership::incarnation::{Incarnation, IncarnationTable};
+use kvorum_membership::lineage::Lineage;
+use kvorum_ring::member::Address;
+use kvorum_ring::topology::{Epoch, decode_text};
 
 use super::advertised_address::ListenerPorts;
 use super::capabilities::Capabilities;
@@ -23,43 +23,43 @@ use super::keyspace_summary::KeyspaceSummary;
 
 /// The state and capabilities that each node sends when a link starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::node) struct HandshakeInfo {
+pub(crate) struct HandshakeInfo {
     /// The sender's incarnation.
-    pub(in crate::node) incarnation: Incarnation,
+    pub(crate) incarnation: Incarnation,
     /// The run id of the sender's process, which identifies its replication stream.
-    pub(in crate::node) run: u64,
+    pub(crate) run: u64,
     /// The receiver's run id whose stream the sender knows (0 for none), and the position up to
     /// which it has stored that stream.
-    pub(in crate::node) known_run: u64,
-    pub(in crate::node) stream_position: u64,
+    pub(crate) known_run: u64,
+    pub(crate) stream_position: u64,
     /// Whether the sender may have lost data, or does not persist what it receives.
-    pub(in crate::node) is_lossy: bool,
-    /// The hash of its vnode placement ([`crate::ring::topology::Topology::placement_hash`]).
-    pub(in crate::node) placement_hash: u64,
+    pub(crate) is_lossy: bool,
+    /// The hash of its vnode placement ([`kvorum_ring::topology::Topology::placement_hash`]).
+    pub(crate) placement_hash: u64,
     /// The incarnations that it has recorded for all nodes, including the receiver.
-    pub(in crate::node) incarnations: IncarnationTable,
+    pub(crate) incarnations: IncarnationTable,
     /// The settings that must match on every node; `None` from the first release.
-    pub(in crate::node) fingerprint: Option<ConfigFingerprint>,
+    pub(crate) fingerprint: Option<ConfigFingerprint>,
     /// The optional features that it supports.
-    pub(in crate::node) capabilities: Capabilities,
+    pub(crate) capabilities: Capabilities,
     /// Whether it has declared the receiver dead and is itself quorum-eligible.
-    pub(in crate::node) has_replaced_peer: bool,
+    pub(crate) has_replaced_peer: bool,
     /// The epoch of its topology; 0 from an earlier release, whose topology never changes.
-    pub(in crate::node) epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// Its fenced epoch (`super::epoch_fence`).
-    pub(in crate::node) fenced: Epoch,
+    pub(crate) fenced: Epoch,
     /// Its advertised client address, if that differs from its peer address.
-    pub(in crate::node) client_address: Option<Address>,
+    pub(crate) client_address: Option<Address>,
     /// Its additional ports for clients; none from an earlier release.
-    pub(in crate::node) listener_ports: ListenerPorts,
+    pub(crate) listener_ports: ListenerPorts,
     /// The lineage of its data directory; `None` from an earlier release.
-    pub(in crate::node) lineage: Option<Lineage>,
+    pub(crate) lineage: Option<Lineage>,
     /// Its keyspaces; sent with the lineage.
-    pub(in crate::node) keyspaces: KeyspaceSummary,
+    pub(crate) keyspaces: KeyspaceSummary,
 }
 
 impl HandshakeInfo {
-    pub(in crate::node) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(128);
         bytes.put_u32(self.incarnation.start);
         bytes.put_u16(self.incarnation.boot.0);
@@ -100,7 +100,7 @@ impl HandshakeInfo {
         bytes
     }
 
-    pub(in crate::node) fn decode(bytes: &[u8]) -> Result<HandshakeInfo, WireError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<HandshakeInfo, WireError> {
         let mut at = Cursor::new(bytes);
         let mut handshake = HandshakeInfo {
             incarnation: Incarnation { start: at.u32()?, boot: Boot(at.u16()?), nonce: at.u64()? },
@@ -162,13 +162,13 @@ impl HandshakeInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::hash::HashSeed;
-    use crate::base::id::NodeId;
-    use crate::node::cluster::capabilities::Capability;
-    use crate::peer::options::ClusterSecret;
-    use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
-    use crate::ring::topology::Topology;
+    use crate::cluster::capabilities::Capability;
+    use kvorum_base::hash::HashSeed;
+    use kvorum_base::id::NodeId;
+    use kvorum_peer::options::ClusterSecret;
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::member::Member;
+    use kvorum_ring::topology::Topology;
 
     fn handshake() -> HandshakeInfo {
         HandshakeInfo {

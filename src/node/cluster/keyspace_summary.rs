@@ -1,6 +1,6 @@
 //! What a handshake says about a node's keyspaces.
 //!
-//! Directories of different [forks](crate::membership::lineage) may have unrelated topologies, as
+//! Directories of different [forks](kvorum_membership::lineage) may have unrelated topologies, as
 //! after all nodes ran empty. The later epoch prevails, and keys move to its keyspaces. But the log
 //! of a `linear` keyspace cannot be merged, and equal epochs decide nothing. Such nodes do not link,
 //! so both directories stay as they are until an operator decides.
@@ -12,15 +12,15 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::topology::groups::{GroupId, GroupSpec};
-use crate::ring::topology::{Epoch, Topology};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::topology::groups::{GroupId, GroupSpec};
+use kvorum_ring::topology::{Epoch, Topology};
 
 /// The keyspaces of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(in crate::node) struct KeyspaceSummary {
+pub(crate) struct KeyspaceSummary {
     digest: u64,
     /// The identity of each `linear` keyspace, and whether the node has a log of it.
     linear: BTreeMap<u32, bool>,
@@ -32,10 +32,7 @@ fn identity_of(group: &GroupSpec) -> u32 {
 }
 
 impl KeyspaceSummary {
-    pub(in crate::node) fn new(
-        topology: &Topology,
-        has_log: impl Fn(GroupId) -> bool,
-    ) -> KeyspaceSummary {
+    pub(crate) fn new(topology: &Topology, has_log: impl Fn(GroupId) -> bool) -> KeyspaceSummary {
         let (mut encoded, mut linear) = (Vec::new(), BTreeMap::new());
         topology.keyspaces().encode(&mut encoded);
         for group in topology.groups() {

@@ -1,4 +1,4 @@
-//! Tracks whether the layout `together` is required ([`crate::meta::layout`]), and logs layout
+//! Tracks whether the layout `together` is required ([`kvorum_meta::layout`]), and logs layout
 //! changes.
 //!
 //! The requirement is one flag that is only ever set. Every node persists it and sends it to its
@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
-use tracing::{info, warn};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::coordinator::reachability::Reachability;
-use crate::meta::layout::LayoutFacts;
-use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
-use crate::ring::topology::Topology;
-use crate::runtime::lock::Mutex;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_meta::layout::LayoutFacts;
+use kvorum_ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
+use kvorum_ring::topology::Topology;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::{info, warn};
 
 use super::Cluster;
 
@@ -53,22 +53,22 @@ impl Cluster {
 
     /// Whether any member is known to have called [`Cluster::require_together`].
     #[inline]
-    pub(in crate::node) fn is_together_required(&self) -> bool {
+    pub(crate) fn is_together_required(&self) -> bool {
         self.layout_state.is_required.load(Ordering::Acquire)
     }
 
     /// Completes once, when `together` has become required.
-    pub(in crate::node) async fn together_newly_required(&self) {
+    pub(crate) async fn together_newly_required(&self) {
         self.layout_state.newly_required.notified().await;
     }
 
     /// A link to `peer` is up. Its release counts as outdated until it reports on the layout.
-    pub(in crate::node) fn expect_layout_report(&self, peer: NodeId) {
+    pub(crate) fn expect_layout_report(&self, peer: NodeId) {
         self.layout_state.outdated.lock().insert(peer);
     }
 
     /// `peer` reports whether `together` is required.
-    pub(in crate::node) fn on_layout_report(&self, peer: NodeId, is_required: bool) {
+    pub(crate) fn on_layout_report(&self, peer: NodeId, is_required: bool) {
         self.layout_state.outdated.lock().remove(&peer);
         if is_required {
             self.require_together();
@@ -76,12 +76,12 @@ impl Cluster {
     }
 
     /// The recorded layout, or else this node's setting.
-    pub(in crate::node) fn wanted_layout(&self) -> Layout {
+    pub(crate) fn wanted_layout(&self) -> Layout {
         self.topology().layout().unwrap_or(self.layout_state.setting)
     }
 
     /// What a membership change needs to know about the layout.
-    pub(in crate::node) fn layout_facts(&self) -> LayoutFacts {
+    pub(crate) fn layout_facts(&self) -> LayoutFacts {
         let mut outdated = self.layout_state.outdated.lock();
         outdated.retain(|node| self.routes.index(*node).is_some());
         // A single node is `together` even if configured as `spread`, but must not stay so.
@@ -98,7 +98,7 @@ impl Cluster {
     }
 
     /// Logs what the topology just applied means for the layout, which was `layout` under `before`.
-    pub(in crate::node) fn log_layout(&self, before: &Topology, layout: Layout) {
+    pub(crate) fn log_layout(&self, before: &Topology, layout: Layout) {
         let now = self.topology();
         let outside = |topology: &Topology| {
             let placement = topology.placement(VnodeId(0));

@@ -6,9 +6,9 @@
 //!  exchanges:     caught up ─────────────────────────────┘   (one per peer)
 //! ```
 //!
-//! The state machines are in [`crate::membership`]; this file supplies the time. The caller that
-//! reports an event applies its effects ([`crate::node::gossip`],
-//! [`crate::node::repair::peer_state`]).
+//! The state machines are in [`kvorum_membership`]; this file supplies the time. The caller that
+//! reports an event applies its effects ([`crate::gossip`],
+//! [`crate::repair::peer_state`]).
 //!
 //! Invariants: a member's reachability changes under that member's lock, in event order. The gossip
 //! lock is taken before any member's lock, never after.
@@ -18,22 +18,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use smallvec::SmallVec;
-use tracing::info;
 
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::coordinator::handover::Failover;
-use crate::coordinator::reachability::Reachability;
-use crate::coordinator::routing_table::RoutingTable;
-use crate::membership::gossip::{Effect, Gossip, GossipView, MemberState, Options};
-use crate::membership::heartbeat::GossipReport;
-use crate::membership::peer_state::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
-use crate::node::engine::Engine;
-use crate::ring::topology::{MEMBERS_MAX, Topology};
-use crate::runtime::host;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::{Instant, sleep};
+use crate::engine::Engine;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_coordinator::handover::Failover;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_coordinator::routing_table::RoutingTable;
+use kvorum_membership::gossip::{Effect, Gossip, GossipView, MemberState, Options};
+use kvorum_membership::heartbeat::GossipReport;
+use kvorum_membership::peer_state::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
+use kvorum_ring::topology::{MEMBERS_MAX, Topology};
+use kvorum_runtime::host;
+use kvorum_runtime::info;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::{Instant, sleep};
 
 use super::Cluster;
 
@@ -65,7 +65,7 @@ struct LoadSample {
 
 /// The gossip state machine and the state of each member.
 #[derive(Debug)]
-pub(in crate::node) struct MemberTable {
+pub(crate) struct MemberTable {
     /// The origin of this node's monotonic time.
     started_at: Instant,
     gossip: Mutex<Gossip>,
@@ -110,7 +110,7 @@ impl MemberEntry {
 }
 
 impl MemberTable {
-    pub(in crate::node) fn new(routes: &RoutingTable, started: UnixMs) -> MemberTable {
+    pub(crate) fn new(routes: &RoutingTable, started: UnixMs) -> MemberTable {
         let me = routes.node(routes.me());
         let seed = started.0 ^ u64::from(me.0) << 48;
         let gossip =
@@ -163,37 +163,37 @@ impl LoadSample {
 
 impl Cluster {
     /// The current time on this node's monotonic clock.
-    pub(in crate::node) fn monotonic_now(&self) -> MonotonicMs {
+    pub(crate) fn monotonic_now(&self) -> MonotonicMs {
         MonotonicMs(self.members.started_at.elapsed().as_millis() as u64)
     }
 
     /// Records that `peer` has responded, or is known not to.
-    pub(in crate::node) fn mark_contacted(&self, peer: MemberIndex) {
+    pub(crate) fn mark_contacted(&self, peer: MemberIndex) {
         self.members.contacted[usize::from(peer)].store(true, Ordering::Release);
     }
 
     /// Whether there is a link to `peer`, even if it is not routed to yet.
-    pub(in crate::node) fn has_link(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn has_link(&self, peer: MemberIndex) -> bool {
         self.members.linked[usize::from(peer)].load(Ordering::Acquire)
     }
 
     /// Records whether `peer` reports that its WAL is not writable.
-    pub(in crate::node) fn set_log_failing(&self, peer: MemberIndex, is_failing: bool) {
+    pub(crate) fn set_log_failing(&self, peer: MemberIndex, is_failing: bool) {
         self.members.log_failing[usize::from(peer)].store(is_failing, Ordering::Release);
     }
 
     /// Records what `peer` has said. The next update of its state publishes that.
-    pub(in crate::node) fn set_far_behind(&self, peer: MemberIndex, is_far_behind: bool) {
+    pub(crate) fn set_far_behind(&self, peer: MemberIndex, is_far_behind: bool) {
         self.members.entries[usize::from(peer)].lock().is_far_behind = is_far_behind;
     }
 
     /// Whether a member, which may be this node, yields until its repair is done.
-    pub(in crate::node) fn is_far_behind(&self, member: MemberIndex) -> bool {
+    pub(crate) fn is_far_behind(&self, member: MemberIndex) -> bool {
         self.members.entries[usize::from(member)].lock().is_far_behind
     }
 
     /// Whether the WAL of a member, which may be this node, is known not to be writable.
-    pub(in crate::node) fn is_log_failing(&self, node: NodeId, engine: &Engine) -> bool {
+    pub(crate) fn is_log_failing(&self, node: NodeId, engine: &Engine) -> bool {
         self.routes.index(node).is_some_and(|peer| match peer == self.routes.me() {
             true => engine.is_ignoring_changes(),
             false => self.members.log_failing[usize::from(peer)].load(Ordering::Acquire),
@@ -201,12 +201,12 @@ impl Cluster {
     }
 
     /// Whether `peer` has responded or refused a connection since this node started.
-    pub(in crate::node) fn is_contacted(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn is_contacted(&self, peer: MemberIndex) -> bool {
         self.members.contacted[usize::from(peer)].load(Ordering::Acquire)
     }
 
     /// Waits briefly for peers that have not responded yet.
-    pub(in crate::node) async fn wait_for_peer_contact(&self) {
+    pub(crate) async fn wait_for_peer_contact(&self) {
         let deadline = Instant::now() + STARTUP_CONTACT_WAIT;
         while !self.peers().all(|peer| self.is_contacted(peer)) && Instant::now() < deadline {
             sleep(Duration::from_millis(5)).await;
@@ -214,7 +214,7 @@ impl Cluster {
     }
 
     /// This node's gossip report, without memory and disk usage.
-    pub(in crate::node) fn own_report(&self, counting: bool) -> GossipReport {
+    pub(crate) fn own_report(&self, counting: bool) -> GossipReport {
         let mut load = self.members.load.lock();
         load.measure(self.monotonic_now(), self.metrics.total_commands_processed.value());
         let (processor_percent, commands_per_s) = (load.percent, load.commands_per_s);
@@ -230,14 +230,14 @@ impl Cluster {
     }
 
     /// Whether this node reports itself as quorum-eligible.
-    pub(in crate::node) fn is_quorum_eligible(&self, engine: &Engine) -> bool {
+    pub(crate) fn is_quorum_eligible(&self, engine: &Engine) -> bool {
         self.routes.reachability(self.routes.me()).is_quorum_eligible()
             && !engine.is_ignoring_changes()
     }
 
     /// Feeds an event to the gossip state machine, and applies its effects before the next event
     /// can be fed.
-    pub(in crate::node) fn update_gossip(
+    pub(crate) fn update_gossip(
         &self,
         update: impl FnOnce(&mut Gossip, &mut Vec<Effect>),
         apply: impl FnMut(Effect),
@@ -250,14 +250,14 @@ impl Cluster {
 
     /// Records whether a member's clock is skewed. The routing table reflects it after the next
     /// event.
-    pub(in crate::node) fn set_clock_skewed(&self, peer: MemberIndex, is_skewed: bool) {
+    pub(crate) fn set_clock_skewed(&self, peer: MemberIndex, is_skewed: bool) {
         self.members.entries[usize::from(peer)].lock().is_clock_skewed = is_skewed;
     }
 
     /// Feeds an event to a peer's state machine and updates the routing table. If the peer's status
     /// changed, returns the new one and whether it is linked. `repaired` counts the entries that
     /// exchanges have brought.
-    pub(in crate::node) fn update_peer_state(
+    pub(crate) fn update_peer_state(
         &self,
         peer: MemberIndex,
         repaired: u64,
@@ -311,46 +311,38 @@ impl Cluster {
     }
 
     /// Whether this node has declared `peer` dead.
-    pub(in crate::node) fn has_declared_dead(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn has_declared_dead(&self, peer: MemberIndex) -> bool {
         let entry = self.members.entries[usize::from(peer)].lock();
         peer != self.routes.me() && entry.state.status() == PeerStatus::Down
     }
 
     /// Whether exchanges with `peer` must wait for its heartbeats. Until then this node neither
     /// forwards reads to it nor consults it, so they would see its transactions arrive key by key.
-    pub(in crate::node) fn is_awaiting_heartbeats(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn is_awaiting_heartbeats(&self, peer: MemberIndex) -> bool {
         !self.routes.is_async(peer)
             && self.members.entries[usize::from(peer)].lock().state.is_awaiting_heartbeats()
     }
 
     /// Records that `peer` has declared `lost` dead; `too` if in reply to this node. A sync for the
     /// writes of `lost` that only `peer` has is already scheduled.
-    pub(in crate::node) fn on_declared_dead(
-        &self,
-        peer: MemberIndex,
-        lost: MemberIndex,
-        too: bool,
-    ) {
+    pub(crate) fn on_declared_dead(&self, peer: MemberIndex, lost: MemberIndex, too: bool) {
         let mut entry = self.members.entries[usize::from(lost)].lock();
         entry.succession.on_declared_dead(peer, too, self.monotonic_now());
     }
 
     /// Records that `peer` asks whether this node has also declared `lost` dead.
-    pub(in crate::node) fn record_death_query(&self, peer: MemberIndex, lost: MemberIndex) {
+    pub(crate) fn record_death_query(&self, peer: MemberIndex, lost: MemberIndex) {
         self.members.entries[usize::from(lost)].lock().succession.defer_reply(peer);
     }
 
     /// Returns the peers to notify now that no more messages can come from `lost`.
-    pub(in crate::node) fn take_death_queries(
-        &self,
-        lost: MemberIndex,
-    ) -> SmallVec<[MemberIndex; 4]> {
+    pub(crate) fn take_death_queries(&self, lost: MemberIndex) -> SmallVec<[MemberIndex; 4]> {
         self.members.entries[usize::from(lost)].lock().succession.take_requesters()
     }
 
     /// Records that `peer` accepts no more writes from the `lost` members, or will not report it.
     /// Returns whether any of them can now be replaced.
-    pub(in crate::node) fn on_unfollowed(
+    pub(crate) fn on_unfollowed(
         &self,
         peer: MemberIndex,
         lost: impl Iterator<Item = MemberIndex>,
@@ -376,7 +368,7 @@ impl Cluster {
     }
 
     /// Whether requests wait for a failover whose exchanges take long.
-    pub(in crate::node) fn has_slow_failover(&self) -> bool {
+    pub(crate) fn has_slow_failover(&self) -> bool {
         self.peers().any(|lost| {
             self.routes.reachability(lost) == Reachability::Reconnecting
                 && self.members.entries[usize::from(lost)]
@@ -387,7 +379,7 @@ impl Cluster {
     }
 
     /// Whether `next` routes a vnode of this node past a coordinator whose failover is not over.
-    pub(in crate::node) fn skips_failover(&self, next: &Topology) -> bool {
+    pub(crate) fn skips_failover(&self, next: &Topology) -> bool {
         self.replica_vnodes().any(|vnode| {
             let Some(lost) = self.routes.route(vnode).coordinator else { return false };
             let rank_in = |topology: &Topology| {
@@ -401,7 +393,7 @@ impl Cluster {
     }
 
     /// After an exchange, checks whether lost members can now be replaced.
-    pub(in crate::node) fn on_exchange_finished(&self) {
+    pub(crate) fn on_exchange_finished(&self) {
         let is_awaited =
             |peer: &MemberIndex| self.routes.reachability(*peer) == Reachability::Reconnecting;
         for lost in self.peers().filter(is_awaited) {
@@ -412,7 +404,7 @@ impl Cluster {
     }
 
     /// Recomputes this node's own reachability in the routing table.
-    pub(in crate::node) fn update_local_state(&self, engine: &Engine) {
+    pub(crate) fn update_local_state(&self, engine: &Engine) {
         let me = self.routes.me();
         let mut entry = self.members.entries[usize::from(me)].lock();
         let was_far_behind =
@@ -437,20 +429,12 @@ impl Cluster {
     }
 
     /// The gossip view of another member; `None` for this node.
-    pub(in crate::node) fn gossip_view(
-        &self,
-        node: NodeId,
-        now: MonotonicMs,
-    ) -> Option<GossipView> {
+    pub(crate) fn gossip_view(&self, node: NodeId, now: MonotonicMs) -> Option<GossipView> {
         self.members.gossip.lock().view(node, now)
     }
 
     /// The equivalent view of this node, whose report is `own`.
-    pub(in crate::node) fn own_gossip_view(
-        &self,
-        own: GossipReport,
-        now: MonotonicMs,
-    ) -> GossipView {
+    pub(crate) fn own_gossip_view(&self, own: GossipReport, now: MonotonicMs) -> GossipView {
         let gossip = self.members.gossip.lock();
         GossipView {
             state: MemberState::Alive,
@@ -466,12 +450,12 @@ impl Cluster {
     }
 
     /// Milliseconds since other members received a heartbeat from `node` that this node did not.
-    pub(in crate::node) fn seen_by_others_ms(&self, node: NodeId) -> Option<u64> {
+    pub(crate) fn seen_by_others_ms(&self, node: NodeId) -> Option<u64> {
         self.gossip_view(node, self.monotonic_now())?.indirect_ms
     }
 
     /// Whether `peer` last reported more memory in use than its limit.
-    pub(in crate::node) fn reports_excess_memory(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn reports_excess_memory(&self, peer: MemberIndex) -> bool {
         let node = self.routes.node(peer);
         let usage =
             self.gossip_view(node, self.monotonic_now()).and_then(|view| view.report?.fullness);
@@ -479,7 +463,7 @@ impl Cluster {
     }
 
     /// The vnodes of the reachable peers that ask their coordinators for eviction.
-    pub(in crate::node) fn vnodes_of_full_peers(&self) -> BTreeSet<VnodeId> {
+    pub(crate) fn vnodes_of_full_peers(&self) -> BTreeSet<VnodeId> {
         let (topology, now) = (self.topology(), self.monotonic_now());
         let needs_eviction = |node: &NodeId| {
             let report = self.gossip_view(*node, now).and_then(|view| view.report);

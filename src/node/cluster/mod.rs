@@ -9,8 +9,8 @@ pub mod advertised_address;
 pub mod apply_topology;
 pub(super) mod capabilities;
 pub(super) mod config_check;
-pub(crate) mod config_fingerprint;
-pub(crate) mod disk_state;
+pub mod config_fingerprint;
+pub mod disk_state;
 pub(super) mod epoch_fence;
 pub(super) mod handover;
 pub(super) mod handshake;
@@ -25,24 +25,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{MemberIndex, NodeId, Slot, VnodeId};
-use crate::command::spec::keyspec::KeyPositions;
-use crate::coordinator::reachability::Reachability;
-use crate::coordinator::routing_table::RoutingTable;
-use crate::metrics::counters::Metrics;
-use crate::node::common::clock;
-use crate::node::common::options::Options;
-use crate::node::engine::Engine;
-use crate::peer::encryption::LinkEncryption;
-use crate::peer::keyring::Keyring;
-use crate::peer::options::ClusterSecret;
-use crate::ring::database::{name_of, vnode_of_key};
-use crate::ring::layout::Layout;
-use crate::ring::slot::slot_of;
-use crate::ring::topology::Topology;
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::storage::node_state::NodeState;
+use crate::common::clock;
+use crate::common::options::Options;
+use crate::engine::Engine;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{MemberIndex, NodeId, Slot, VnodeId};
+use kvorum_command::spec::keyspec::KeyPositions;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_coordinator::routing_table::RoutingTable;
+use kvorum_metrics::counters::Metrics;
+use kvorum_peer::encryption::LinkEncryption;
+use kvorum_peer::keyring::Keyring;
+use kvorum_peer::options::ClusterSecret;
+use kvorum_ring::database::{name_of, vnode_of_key};
+use kvorum_ring::layout::Layout;
+use kvorum_ring::slot::slot_of;
+use kvorum_ring::topology::Topology;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_storage::node_state::NodeState;
 
 use active_contracts::ActiveContracts;
 use address_discovery::{AddressChanges, apply_address_changes, own_client_address};
@@ -82,7 +82,7 @@ pub struct Cluster {
     seed: HashSeed,
     pub(super) config_check: ConfigCheck,
     /// Whether the disks of this node and its peers answer in time.
-    pub(crate) disk: SharedDiskState,
+    pub disk: SharedDiskState,
     advertised: AdvertisedAddresses,
     address_changes: AddressChanges,
     members: MemberTable,
@@ -205,26 +205,26 @@ impl Cluster {
     }
 
     /// The vnode of a key, by its stored name.
-    pub fn vnode_of(&self, key: &[u8]) -> VnodeId {
+    pub(crate) fn vnode_of(&self, key: &[u8]) -> VnodeId {
         self.vnode_at(key, slot_of(key))
     }
 
     /// The vnode of a key whose slot is already known.
     #[inline]
-    pub fn vnode_at(&self, key: &[u8], slot: Slot) -> VnodeId {
+    pub(crate) fn vnode_at(&self, key: &[u8], slot: Slot) -> VnodeId {
         vnode_of_key(key, slot, self.routes.main_vnodes())
     }
 
     /// Locates a key, whose slot may be known.
     #[inline]
-    pub(in crate::node) fn locate<'a>(&self, key: &'a [u8], slot: Option<Slot>) -> LocatedKey<'a> {
+    pub(crate) fn locate<'a>(&self, key: &'a [u8], slot: Option<Slot>) -> LocatedKey<'a> {
         let slot = slot.unwrap_or_else(|| slot_of(key));
         LocatedKey { key, slot, vnode: self.vnode_at(key, slot) }
     }
 
     /// Appends the keys that a command names.
     #[inline(never)]
-    pub(in crate::node) fn locate_keys<'a>(
+    pub(crate) fn locate_keys<'a>(
         &self,
         command: &ResolvedCommand<'a>,
         keys: &mut Vec<LocatedKey<'a>>,
@@ -248,7 +248,7 @@ impl Cluster {
     }
 
     /// Whether the ring of the key with this client-visible name is in layout `spread`.
-    pub(crate) fn is_spread(&self, name: &[u8]) -> bool {
+    pub fn is_spread(&self, name: &[u8]) -> bool {
         let ring = self.key_placement().ring_of(name);
         ring.map_or(!self.routes.is_together(), |ring| ring.layout() == Layout::Spread)
     }

@@ -3,8 +3,8 @@
 //! A region that coordinates with its own quorums needs no word from the others, which would cost
 //! its clients a round trip.
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::coordinator::replica_set::Coordination;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_coordinator::replica_set::Coordination;
 
 use super::Cluster;
 
@@ -31,7 +31,7 @@ impl Cluster {
 
     /// Whether this node may declare `lost` dead because `peer` has. Another region's verdict on a
     /// neighbour is a round trip old, and may be about a process that has been restarted since.
-    pub(in crate::node) fn follows_verdict_of(&self, peer: MemberIndex, lost: MemberIndex) -> bool {
+    pub(crate) fn follows_verdict_of(&self, peer: MemberIndex, lost: MemberIndex) -> bool {
         !self.routes.is_remote(peer) || self.routes.is_remote(lost) || self.has_remote_quorums()
     }
 
@@ -52,7 +52,7 @@ impl Cluster {
 
     /// How many nodes of this region are live, if `peer` is one of them and can tip it into having
     /// a write quorum of its own; otherwise 0.
-    pub(in crate::node) fn live_neighbours(&self, peer: MemberIndex) -> usize {
+    pub(crate) fn live_neighbours(&self, peer: MemberIndex) -> usize {
         let routes = &self.routes;
         let is_relevant = routes.has_remote_replicas() && !routes.is_remote(peer);
         if is_relevant {
@@ -64,7 +64,7 @@ impl Cluster {
 
     /// Whether the periodic exchanges of `vnode` include `peer`. Of another region, only the
     /// replica at this node's position is compared: its neighbours get the differences from there.
-    pub(in crate::node) fn is_periodic_partner(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+    pub(crate) fn is_periodic_partner(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
         let position = |member| {
             self.routes
                 .quorum_groups(vnode)

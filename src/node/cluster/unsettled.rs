@@ -1,5 +1,5 @@
 //! Tracks the vnodes that may have missed writes. The state machine
-//! ([`crate::anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated;
+//! ([`kvorum_anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated;
 //! requests read a lock-free flag per vnode.
 //!
 //! A replica may have a part of a transaction while it is unsettled, under repair,
@@ -11,36 +11,36 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
-use crate::anti_entropy::pending_sync::{Effect, PendingSync};
-use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::coordinator::admission::RequestTraits;
-use crate::coordinator::contract_table::ContractTable;
-use crate::coordinator::replica_set::Coordination;
-use crate::coordinator::routing_table::RoutingTable;
-use crate::node::common::Request;
-use crate::peer::message::CHECK_BEHIND_STREAMS;
-use crate::ring::keyspace_ring::first_vnode;
-use crate::ring::slot::vnode_capacity;
-use crate::ring::topology::{MigrationStage, Topology};
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::block_in_place;
-use crate::storage::node_state::NodeState;
-use crate::storage::node_state::state_file::PartialRepair;
+use crate::common::Request;
+use kvorum_anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
+use kvorum_anti_entropy::pending_sync::{Effect, PendingSync};
+use kvorum_anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_coordinator::admission::RequestTraits;
+use kvorum_coordinator::contract_table::ContractTable;
+use kvorum_coordinator::replica_set::Coordination;
+use kvorum_coordinator::routing_table::RoutingTable;
+use kvorum_peer::message::CHECK_BEHIND_STREAMS;
+use kvorum_ring::keyspace_ring::first_vnode;
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_ring::topology::{MigrationStage, Topology};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::block_in_place;
+use kvorum_storage::node_state::NodeState;
+use kvorum_storage::node_state::state_file::PartialRepair;
 
 use super::Cluster;
 use super::writer_changes::WriterChanges;
 
 /// The pending-sync state machine and a per-vnode copy of its result.
 #[derive(Debug)]
-pub(in crate::node) struct UnsettledVnodes {
+pub(crate) struct UnsettledVnodes {
     pending: Mutex<PendingSync>,
     vnodes: Box<[AtomicBool]>,
     is_under_repair: AtomicBool,
     has_interrupted_repair: AtomicBool,
     is_far_behind: AtomicBool,
-    pub(in crate::node) writers: WriterChanges,
+    pub(crate) writers: WriterChanges,
 }
 
 /// Computes which vnodes this node stores, and with which peers.
@@ -139,28 +139,28 @@ impl UnsettledVnodes {
     }
 
     /// Whether `vnode` is waiting for a peer or needs an exchange.
-    pub(in crate::node) fn contains(&self, vnode: VnodeId) -> bool {
+    pub(crate) fn contains(&self, vnode: VnodeId) -> bool {
         self.vnodes[vnode.index()].load(Ordering::Acquire)
     }
 
     /// See [`PendingSync::has_interrupted_repair`].
-    pub(in crate::node) fn has_interrupted_repair(&self) -> bool {
+    pub(crate) fn has_interrupted_repair(&self) -> bool {
         self.has_interrupted_repair.load(Ordering::Acquire)
     }
 
     /// See [`PendingSync::is_far_behind`].
-    pub(in crate::node) fn is_far_behind(&self) -> bool {
+    pub(crate) fn is_far_behind(&self) -> bool {
         self.is_far_behind.load(Ordering::Acquire)
     }
 
     /// Whether either holds, so that each request's keys decide on its admission.
-    pub(in crate::node) fn may_have_parts(&self) -> bool {
+    pub(crate) fn may_have_parts(&self) -> bool {
         self.has_interrupted_repair() || self.is_far_behind()
     }
 
     /// Feeds the state machine a change that `begins` a repair or not, and records that before the
     /// change is committed.
-    pub(in crate::node) fn on_change(
+    pub(crate) fn on_change(
         &self,
         state: &NodeState,
         begins: impl FnOnce(&mut PendingSync) -> bool,
@@ -172,7 +172,7 @@ impl UnsettledVnodes {
     }
 
     /// What the next process would have to know.
-    pub(in crate::node) fn partial_repair(&self) -> PartialRepair {
+    pub(crate) fn partial_repair(&self) -> PartialRepair {
         self.read(|pending| PartialRepair {
             is_local: pending.is_partly_repaired(),
             is_remote: pending.has_remote_parts(),
@@ -185,7 +185,7 @@ impl UnsettledVnodes {
     }
 
     /// Runs `read` under the lock. It must not take any other lock.
-    pub(in crate::node) fn read<T>(&self, read: impl FnOnce(&PendingSync) -> T) -> T {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&PendingSync) -> T) -> T {
         read(&self.pending.lock())
     }
 }
@@ -193,7 +193,7 @@ impl UnsettledVnodes {
 impl Cluster {
     /// Feeds the state machine an event that can change the flags of `vnodes` only. The caller
     /// applies the returned effects.
-    pub(in crate::node) fn update_pending_sync(
+    pub(crate) fn update_pending_sync(
         &self,
         vnodes: Range<u16>,
         update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
@@ -216,10 +216,7 @@ impl Cluster {
 
     /// The properties by which a client's request is routed.
     #[inline]
-    pub(in crate::node) fn routing_traits(
-        &self,
-        request: &Request<'_>,
-    ) -> RequestTraits<impl Fn() -> bool> {
+    pub(crate) fn routing_traits(&self, request: &Request<'_>) -> RequestTraits<impl Fn() -> bool> {
         RequestTraits {
             readonly: request.readonly && !self.may_see_part(request),
             ..request.traits()
@@ -245,7 +242,7 @@ impl Cluster {
 
     /// The flags of a quorum round's checks in `vnode`. Only a coordinator runs transactions, and no
     /// stream helps one that is far behind.
-    pub(in crate::node) fn check_flags(&self, vnode: VnodeId) -> u8 {
+    pub(crate) fn check_flags(&self, vnode: VnodeId) -> u8 {
         let must_order = self.routes.route(vnode).coordinator == Some(self.routes.me())
             && self.may_miss_txns(vnode)
             && !self.unsettled.is_far_behind();
@@ -254,7 +251,7 @@ impl Cluster {
 
     /// Records that a write of `peer` to `vnode` is about to be merged.
     #[inline]
-    pub(in crate::node) fn on_replicated_write(&self, peer: MemberIndex, vnode: VnodeId) {
+    pub(crate) fn on_replicated_write(&self, peer: MemberIndex, vnode: VnodeId) {
         let routes = &self.routes;
         // With `HOME any`, the regions take turns all the time.
         if vnode.0 >= routes.vnodes() || routes.is_remote(peer) && routes.is_home_any(vnode) {
@@ -265,7 +262,7 @@ impl Cluster {
 
     /// The first of the vnodes that have the same coordinator as `vnode`.
     #[inline]
-    pub(in crate::node) fn writer_group(&self, vnode: VnodeId) -> VnodeId {
+    pub(crate) fn writer_group(&self, vnode: VnodeId) -> VnodeId {
         let first = || VnodeId(first_vnode(self.key_placement().ring_at(vnode)));
         if self.is_together_at(vnode) { first() } else { vnode }
     }

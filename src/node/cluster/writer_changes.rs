@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::base::id::{MemberIndex, VnodeId};
+use kvorum_base::id::{MemberIndex, VnodeId};
 
 const NO_WRITER: MemberIndex = MemberIndex::MAX;
 
 /// The last writer of each group of vnodes that has one coordinator.
 #[derive(Debug)]
-pub(in crate::node) struct WriterChanges {
+pub(crate) struct WriterChanges {
     /// Indexed by a group's first vnode.
     last_writers: Box<[AtomicU16]>,
     count: AtomicU64,
@@ -47,12 +47,7 @@ impl WriterChanges {
     /// Call before a write of this node is replicated. `on_first` runs if it follows another
     /// node's or a start, and before any thread goes on.
     #[inline]
-    pub(in crate::node) fn on_own_write(
-        &self,
-        group: VnodeId,
-        me: MemberIndex,
-        on_first: impl FnOnce(),
-    ) {
+    pub(crate) fn on_own_write(&self, group: VnodeId, me: MemberIndex, on_first: impl FnOnce()) {
         let last = &self.last_writers[group.index()];
         if last.load(Ordering::Acquire) != me {
             on_first();
@@ -61,7 +56,7 @@ impl WriterChanges {
     }
 
     /// A new link counts as a change too: exchanges may have overtaken the stream that it resumes.
-    pub(in crate::node) fn on_change(&self) {
+    pub(crate) fn on_change(&self) {
         self.count.fetch_add(1, Ordering::AcqRel);
         self.changed.notify_one();
     }
@@ -71,13 +66,13 @@ impl WriterChanges {
     }
 
     /// Waits for a change, and returns its number for [`WriterChanges::on_confirmed`].
-    pub(in crate::node) async fn next(&self) -> u64 {
+    pub(crate) async fn next(&self) -> u64 {
         self.changed.notified().await;
         self.count.load(Ordering::Acquire)
     }
 
     /// All that the peers had written before this change has arrived.
-    pub(in crate::node) fn on_confirmed(&self, change: u64) {
+    pub(crate) fn on_confirmed(&self, change: u64) {
         self.confirmed.store(change, Ordering::Release);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A session or link submits many requests at a time. Their frames for peers, and the waiters for
 //! those peers, are collected here and sent at the end of the batch under one lock per peer
-//! ([`crate::node::request::Executor::commit_batch`]). The buffers live as long as their task.
+//! ([`crate::request::Executor::commit_batch`]). The buffers live as long as their task.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -11,18 +11,18 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::base::hash::Digest;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::limits::{
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::limits::{
     FORWARD_SIZE_MAX, KEY_SIZE_MAX, PEER_FRAME_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX,
 };
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::base::wire::replace_prefix;
-use crate::coordinator::blocked_queue::WaiterId;
-use crate::coordinator::tally::AckTally;
-use crate::peer::message::{FwdStatus, Message, PUBLISH_TO_ALL, rep_header};
-use crate::storage::log::CommitPoint;
-use crate::value::record::{encode_txn, is_dependent};
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_base::wire::replace_prefix;
+use kvorum_coordinator::blocked_queue::WaiterId;
+use kvorum_coordinator::tally::AckTally;
+use kvorum_peer::message::{FwdStatus, Message, PUBLISH_TO_ALL, rep_header};
+use kvorum_storage::log::CommitPoint;
+use kvorum_value::record::{encode_txn, is_dependent};
 
 use super::blocked_clients::BlockedClients;
 use super::command_trace::SlowCommand;
@@ -39,12 +39,12 @@ use super::slab::SlabKey;
 use super::watched_keys::WatchedKeys;
 
 /// Sent to a peer in place of a reply that exceeds the frame size.
-pub(in crate::node) const REPLY_TOO_LONG: &[u8] =
+pub(crate) const REPLY_TOO_LONG: &[u8] =
     b"-ERR the reply is too long to be passed on: send the request to the key's coordinator (see KV.EXPLAIN)\r\n";
 
 /// The destination of a deferred reply.
 #[derive(Debug)]
-pub(in crate::node) enum ReplyTo {
+pub(crate) enum ReplyTo {
     /// A local client: a position in its connection's reply queue.
     Session { replies: Arc<ReplyQueue>, position: u64 },
     /// The same for a run of requests, which has its replies already.
@@ -67,17 +67,17 @@ pub(in crate::node) enum ReplyTo {
 }
 
 /// Gives the destination of a reply that has to wait. It is called at most once.
-pub(in crate::node) type TakeReplyTo<'t> = &'t mut dyn FnMut() -> ReplyTo;
+pub(crate) type TakeReplyTo<'t> = &'t mut dyn FnMut() -> ReplyTo;
 
 /// Makes a [`TakeReplyTo`] of a function that can be called only once.
-pub(in crate::node) fn take_once(take: impl FnOnce() -> ReplyTo) -> impl FnMut() -> ReplyTo {
+pub(crate) fn take_once(take: impl FnOnce() -> ReplyTo) -> impl FnMut() -> ReplyTo {
     let mut take = Some(take);
     move || take.take().expect("the reply target is taken once")()
 }
 
 impl ReplyTo {
     /// Whether this is the reply to a complete client request, local or forwarded.
-    pub(in crate::node) fn is_whole_request(&self) -> bool {
+    pub(crate) fn is_whole_request(&self) -> bool {
         match self {
             ReplyTo::Session { .. } | ReplyTo::Peer { .. } => true,
             ReplyTo::Publishing { reply_to, .. } => reply_to.is_whole_request(),
@@ -86,7 +86,7 @@ impl ReplyTo {
     }
 
     /// How many requests share the outcome.
-    pub(in crate::node) fn request_count(&self) -> u64 {
+    pub(crate) fn request_count(&self) -> u64 {
         match self {
             ReplyTo::Run(run) => run.unconfirmed_count() as u64,
             ReplyTo::RunPart(part) => part.unconfirmed_count() as u64,
@@ -95,7 +95,7 @@ impl ReplyTo {
     }
 
     /// The local connection that the reply goes to, if any.
-    pub(in crate::node) fn client(&self) -> Option<Arc<ReplyQueue>> {
+    pub(crate) fn client(&self) -> Option<Arc<ReplyQueue>> {
         match self {
             ReplyTo::Session { replies, .. } => Some(replies.clone()),
             ReplyTo::Run(run) => Some(run.queue.clone()),
@@ -104,7 +104,7 @@ impl ReplyTo {
     }
 
     /// The peer that forwarded the request, if any.
-    pub(in crate::node) fn peer(&self) -> Option<MemberIndex> {
+    pub(crate) fn peer(&self) -> Option<MemberIndex> {
         match self {
             ReplyTo::Peer { peer, .. } => Some(*peer),
             ReplyTo::Publishing { reply_to, .. } => reply_to.peer(),
@@ -115,16 +115,16 @@ impl ReplyTo {
 
 /// A local write that waits for its acknowledgements.
 #[derive(Debug)]
-pub(in crate::node) struct PendingWrite {
-    pub(in crate::node) tally: AckTally,
-    pub(in crate::node) reply_to: ReplyTo,
-    pub(in crate::node) reply: ReplyBytes,
-    pub(in crate::node) deadline: MonotonicMs,
+pub(crate) struct PendingWrite {
+    pub(crate) tally: AckTally,
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) reply: ReplyBytes,
+    pub(crate) deadline: MonotonicMs,
 }
 
 /// What will wait for a peer's acknowledgement once the batch is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum AckWaiter {
+pub(crate) enum AckWaiter {
     /// The `n`-th of the batch's [`PendingWrite`] writes.
     BatchWrite(usize),
     /// A quorum operation.
@@ -133,60 +133,60 @@ pub(in crate::node) enum AckWaiter {
 
 /// The waiter for the `nth` write (from 1) that the batch sends to a peer.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct AckWait {
-    pub(in crate::node) nth: u64,
-    pub(in crate::node) waiter: AckWaiter,
+pub(crate) struct AckWait {
+    pub(crate) nth: u64,
+    pub(crate) waiter: AckWaiter,
     /// The peer's index in the key's replica list.
-    pub(in crate::node) replica_index: u8,
+    pub(crate) replica_index: u8,
 }
 
 /// A buffer that has grown beyond this is freed after its use. Some batches live as long as a link.
-pub(in crate::node) const REUSED_SIZE_MAX: usize = 4 << 20;
+pub(crate) const REUSED_SIZE_MAX: usize = 4 << 20;
 
 /// See [`Batch::is_full`].
-pub(in crate::node) const ADDED_SIZE_MAX: usize = 2 << 20;
+pub(crate) const ADDED_SIZE_MAX: usize = 2 << 20;
 
 /// The frames that a batch sends to one peer.
 #[derive(Debug, Default)]
-pub(in crate::node) struct OutgoingFrames {
+pub(crate) struct OutgoingFrames {
     /// Runs of frames that precede `frames`.
-    pub(in crate::node) closed: Vec<Bytes>,
-    pub(in crate::node) frames: BytesMut,
-    pub(in crate::node) reps: u64,
-    pub(in crate::node) waits: Vec<AckWait>,
+    pub(crate) closed: Vec<Bytes>,
+    pub(crate) frames: BytesMut,
+    pub(crate) reps: u64,
+    pub(crate) waits: Vec<AckWait>,
     /// Whether any request waits for these frames.
-    pub(in crate::node) is_awaited: bool,
+    pub(crate) is_awaited: bool,
 }
 
 impl OutgoingFrames {
-    pub(in crate::node) fn send(&mut self, message: &Message<'_>) {
+    pub(crate) fn send(&mut self, message: &Message<'_>) {
         message.encode(&mut self.frames);
         self.is_awaited = true;
     }
 
     /// Appends a replicated write. A caller that waits for it sets `is_awaited`.
-    pub(in crate::node) fn replicate(&mut self, vnode: VnodeId, record: &[u8]) {
+    pub(crate) fn replicate(&mut self, vnode: VnodeId, record: &[u8]) {
         Message::Rep { vnode, record }.encode(&mut self.frames);
         self.reps += 1;
     }
 
     /// The same for a large write, whose frame is shared with the other peers.
-    pub(in crate::node) fn replicate_shared(&mut self, frame: &Bytes) {
+    pub(crate) fn replicate_shared(&mut self, frame: &Bytes) {
         self.closed.extend([std::mem::take(&mut self.frames).freeze(), frame.clone()]);
         self.reps += 1;
     }
 
-    pub(in crate::node) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.frames.is_empty() && self.closed.is_empty()
     }
 }
 
 /// The outgoing frames per peer, by member index; grown on demand.
 #[derive(Debug, Default)]
-pub(in crate::node) struct OutgoingByPeer(Vec<OutgoingFrames>);
+pub(crate) struct OutgoingByPeer(Vec<OutgoingFrames>);
 
 impl OutgoingByPeer {
-    pub(in crate::node) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
+    pub(crate) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
         let index = usize::from(peer);
         if index >= self.0.len() {
             self.0.resize_with(index + 1, OutgoingFrames::default);
@@ -205,26 +205,26 @@ impl Deref for OutgoingByPeer {
 
 /// The records that one command appended.
 #[derive(Debug, Default)]
-pub(in crate::node) struct CommandRecords {
-    pub(in crate::node) bytes: BytesMut,
-    pub(in crate::node) ends: Vec<usize>,
+pub(crate) struct CommandRecords {
+    pub(crate) bytes: BytesMut,
+    pub(crate) ends: Vec<usize>,
     /// Whether one of them is a dependent record.
-    pub(in crate::node) has_dependent: bool,
+    pub(crate) has_dependent: bool,
     /// Whether the records come from a transaction, and so may belong to different vnodes.
-    pub(in crate::node) is_txn: bool,
+    pub(crate) is_txn: bool,
     /// The changed keys on which clients may be blocked, until those are signalled.
-    pub(in crate::node) changed_keys: Vec<Vec<u8>>,
+    pub(crate) changed_keys: Vec<Vec<u8>>,
 }
 
 impl CommandRecords {
-    pub(in crate::node) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
         (self.has_dependent, self.is_txn) = (false, false);
     }
 
     /// Clears the records if their buffer is too large to be reused, and frees it.
-    pub(in crate::node) fn free_if_large(&mut self) {
+    pub(crate) fn free_if_large(&mut self) {
         if self.bytes.capacity() > REUSED_SIZE_MAX {
             self.clear();
             self.bytes = BytesMut::new();
@@ -232,18 +232,18 @@ impl CommandRecords {
     }
 
     /// Bytes of all records, also after [`CommandRecords::take_frame`].
-    pub(in crate::node) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.ends.last().copied().unwrap_or(0)
     }
 
     /// Turns the only record into the frame that replicates it. It cannot be read here afterwards.
-    pub(in crate::node) fn take_frame(&mut self, vnode: VnodeId) -> Bytes {
+    pub(crate) fn take_frame(&mut self, vnode: VnodeId) -> Bytes {
         let header = rep_header(vnode, self.bytes.len());
         replace_prefix(std::mem::take(&mut self.bytes), 0, &header).freeze()
     }
 
     /// Ends a record: everything appended since the previous one.
-    pub(in crate::node) fn end_record(&mut self) {
+    pub(crate) fn end_record(&mut self) {
         let start = self.size();
         self.has_dependent |= is_dependent(&self.bytes[start..]);
         self.ends.push(self.bytes.len());
@@ -251,12 +251,12 @@ impl CommandRecords {
 
     /// Combines all records into one, so that replicas apply them atomically, unless that exceeds
     /// the frame size.
-    pub(in crate::node) fn combine(&mut self) {
+    pub(crate) fn combine(&mut self) {
         self.combine_from(0);
     }
 
     /// The same for the records from index `first` on.
-    pub(in crate::node) fn combine_from(&mut self, first: usize) {
+    pub(crate) fn combine_from(&mut self, first: usize) {
         let start = self.ends[..first].last().copied().unwrap_or(0);
         if self.ends.len() > first + 1 && self.bytes.len() - start < COMBINED_SIZE_MAX {
             let mut combined = BytesMut::with_capacity(self.bytes.len() + 8 * self.ends.len());
@@ -268,7 +268,7 @@ impl CommandRecords {
         }
     }
 
-    pub(in crate::node) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         self.ends.iter().scan(0, |start, &end| {
             let record = &self.bytes[*start..end];
             *start = end;
@@ -280,18 +280,18 @@ impl CommandRecords {
 /// The requests that a batch started and the latencies that it observed, reported to the hedge
 /// timers when it is sent.
 #[derive(Debug, Default)]
-pub(in crate::node) struct HedgeSamples {
-    pub(in crate::node) started: Vec<SlabKey>,
+pub(crate) struct HedgeSamples {
+    pub(crate) started: Vec<SlabKey>,
     /// Reply latencies, in milliseconds.
-    pub(in crate::node) latencies_ms: Vec<u64>,
+    pub(crate) latencies_ms: Vec<u64>,
 }
 
 /// An operation whose turn in its key queue has come.
 #[derive(Debug)]
-pub(in crate::node) struct ReadyOperation {
-    pub(in crate::node) next: SlabKey,
+pub(crate) struct ReadyOperation {
+    pub(crate) next: SlabKey,
     /// The state from which the previous read answered, if that may be newer than this operation's.
-    pub(in crate::node) read_digest: Option<Digest>,
+    pub(crate) read_digest: Option<Digest>,
 }
 
 /// Larger records are sent one by one, or their frame could be too long. The largest collection
@@ -303,68 +303,68 @@ const _: () = assert!(WHOLE_COLLECTION_SIZE_MAX + 4 * KEY_SIZE_MAX < COMBINED_SI
 /// The clock, buffers and pending output of the requests that a task handles together.
 #[derive(Debug)]
 pub struct Batch {
-    pub(in crate::node) now: UnixMs,
+    pub(crate) now: UnixMs,
     /// The same instant on the monotonic clock.
-    pub(in crate::node) monotonic: MonotonicMs,
-    pub(in crate::node) random: fastrand::Rng,
+    pub(crate) monotonic: MonotonicMs,
+    pub(crate) random: fastrand::Rng,
     /// The peer that forwarded the current request; `None` for a local client.
-    pub(in crate::node) origin: Option<MemberIndex>,
+    pub(crate) origin: Option<MemberIndex>,
     /// The routing deadline that the current request got earlier, here or on another node.
-    pub(in crate::node) routing_deadline: Option<MonotonicMs>,
-    pub(in crate::node) outgoing: OutgoingByPeer,
-    pub(in crate::node) pending_writes: Vec<PendingWrite>,
-    pub(in crate::node) records: CommandRecords,
-    pub(in crate::node) replies: BatchReplies,
-    pub(in crate::node) publishes: PublishBatch,
+    pub(crate) routing_deadline: Option<MonotonicMs>,
+    pub(crate) outgoing: OutgoingByPeer,
+    pub(crate) pending_writes: Vec<PendingWrite>,
+    pub(crate) records: CommandRecords,
+    pub(crate) replies: BatchReplies,
+    pub(crate) publishes: PublishBatch,
     /// Keyspace events and cache invalidations.
-    pub(in crate::node) events: KeyspaceEvents,
+    pub(crate) events: KeyspaceEvents,
     /// The messages that the last transaction publishes if it succeeds.
-    pub(in crate::node) txn_messages: Vec<PendingMessage>,
+    pub(crate) txn_messages: Vec<PendingMessage>,
     /// On a link: the messages of the forwarded transaction whose reply comes next.
-    pub(in crate::node) forwarded_messages: Vec<PendingMessage>,
+    pub(crate) forwarded_messages: Vec<PendingMessage>,
     /// The messages of each successful transaction, sent with the batch, and its local client.
-    pub(in crate::node) committed_messages: Vec<(Vec<PendingMessage>, Option<Arc<ReplyQueue>>)>,
+    pub(crate) committed_messages: Vec<(Vec<PendingMessage>, Option<Arc<ReplyQueue>>)>,
     /// Each client whose messages the batch sends, with a peer that must confirm them.
-    pub(in crate::node) publishers: Vec<(Arc<ReplyQueue>, MemberIndex)>,
+    pub(crate) publishers: Vec<(Arc<ReplyQueue>, MemberIndex)>,
     /// The peers to which the batch sends keyspace events.
-    pub(in crate::node) event_peers: SmallVec<[MemberIndex; 4]>,
+    pub(crate) event_peers: SmallVec<[MemberIndex; 4]>,
     /// SLOWLOG entries of the current request.
-    pub(in crate::node) slow: Vec<SlowCommand>,
+    pub(crate) slow: Vec<SlowCommand>,
     /// Whether the current request runs later or elsewhere, and is timed there.
-    pub(in crate::node) is_deferred: bool,
+    pub(crate) is_deferred: bool,
     /// Set when the write being submitted has run on this node, so that only its reply is left.
     pub has_run: bool,
     /// Bytes of the cold values that it has loaded, and of the large records that it has made.
-    pub(in crate::node) added_size: usize,
+    pub(crate) added_size: usize,
     /// Whether the client's fan-out reads leave out the vnodes that another node coordinates.
-    pub(crate) scans_own_slots: bool,
+    pub scans_own_slots: bool,
     /// Set when the request being submitted runs in several steps, which no link keeps in order
     /// with the connection's other requests.
-    pub(crate) is_barrier: bool,
+    pub is_barrier: bool,
     /// Whether the current request has waited for locked slots, and is next.
-    pub(in crate::node) has_lock_turn: bool,
+    pub(crate) has_lock_turn: bool,
     /// Whether a request of several keys loads cold values under its locks. Otherwise values that do
     /// not fit in memory together might be spilled again before every attempt.
-    pub(in crate::node) loads_under_locks: bool,
+    pub(crate) loads_under_locks: bool,
     /// What must be in the WAL before the batch's output is sent.
-    pub(in crate::node) commit: CommitPoint,
+    pub(crate) commit: CommitPoint,
     /// The output of its commands in each `linear` group, and which of them is running one now.
-    pub(in crate::node) held: Vec<(GatePermit, HeldOutput)>,
-    pub(in crate::node) holding: Option<usize>,
-    pub(in crate::node) hit_stats: HitStats,
+    pub(crate) held: Vec<(GatePermit, HeldOutput)>,
+    pub(crate) holding: Option<usize>,
+    pub(crate) hit_stats: HitStats,
     /// Changed keys on which clients are blocked.
-    pub(in crate::node) ready_keys: VecDeque<Vec<u8>>,
-    pub(in crate::node) ready_operations: VecDeque<ReadyOperation>,
-    pub(in crate::node) operations: HedgeSamples,
-    pub(in crate::node) forwards: HedgeSamples,
+    pub(crate) ready_keys: VecDeque<Vec<u8>>,
+    pub(crate) ready_operations: VecDeque<ReadyOperation>,
+    pub(crate) operations: HedgeSamples,
+    pub(crate) forwards: HedgeSamples,
     /// Active until the batch's writes are in the replication streams.
-    pub(in crate::node) grace_guard: GraceGuard,
+    pub(crate) grace_guard: GraceGuard,
 }
 
 impl Batch {
     /// Whether it should be committed before the next request. Short requests can take much memory,
     /// and nothing is spilled, written or sent until then.
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.added_size > ADDED_SIZE_MAX
     }
 
@@ -375,7 +375,7 @@ impl Batch {
         self.outgoing = OutgoingByPeer::default();
     }
 
-    pub(in crate::node) fn new(grace_periods: &Arc<GracePeriods>) -> Batch {
+    pub(crate) fn new(grace_periods: &Arc<GracePeriods>) -> Batch {
         Batch {
             now: UnixMs(0),
             monotonic: MonotonicMs(0),
@@ -423,12 +423,12 @@ impl Batch {
         std::mem::take(&mut self.is_deferred)
     }
 
-    pub(in crate::node) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
+    pub(crate) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
         self.outgoing.to(peer)
     }
 
     /// Calls `route` for a request that already has a routing deadline.
-    pub(in crate::node) fn with_routing_deadline<T>(
+    pub(crate) fn with_routing_deadline<T>(
         &mut self,
         deadline: MonotonicMs,
         route: impl FnOnce(&mut Batch) -> T,
@@ -441,7 +441,7 @@ impl Batch {
 
     /// The replies of the run at `position`, if nothing has been put aside after them.
     #[inline]
-    pub(in crate::node) fn run_replies(&mut self, position: u64) -> Option<&mut RunReplies> {
+    pub(crate) fn run_replies(&mut self, position: u64) -> Option<&mut RunReplies> {
         let written = self.pending_writes.last_mut().map(|write| &mut write.reply_to);
         let at = self.holding.unwrap_or(self.held.len().wrapping_sub(1));
         let held = self.held.get_mut(at).and_then(|(_, output)| output.replies.last_mut());
@@ -453,12 +453,12 @@ impl Batch {
     }
 
     /// A part of the run at `position` that is the last held reply of its shard.
-    pub(in crate::node) fn any_run_part(&mut self, position: u64) -> Option<&mut RunPart> {
+    pub(crate) fn any_run_part(&mut self, position: u64) -> Option<&mut RunPart> {
         self.held.iter_mut().find_map(|(_, output)| output.last_run_part(position))
     }
 
     /// The same in the current shard, if that part fails as the current request would.
-    pub(in crate::node) fn own_run_part(&mut self, position: u64) -> Option<&mut RunPart> {
+    pub(crate) fn own_run_part(&mut self, position: u64) -> Option<&mut RunPart> {
         let output = &mut self.held[self.holding?].1;
         let is_alike = output.replies.last()?.is_write == output.is_writing;
         output.last_run_part(position).filter(|_| is_alike)
@@ -466,7 +466,7 @@ impl Batch {
 
     /// Lets the last pending write wait for the acknowledgements of the next one instead of its
     /// own, if both wait for the same `peers` peers. Returns whether it does.
-    pub(in crate::node) fn join_ack_waits(&mut self, peers: usize, deadline: MonotonicMs) -> bool {
+    pub(crate) fn join_ack_waits(&mut self, peers: usize, deadline: MonotonicMs) -> bool {
         let Some(last) = self.pending_writes.len().checked_sub(1) else { return false };
         let both = [last, last + 1].map(AckWaiter::BatchWrite);
         let has_both = |to: &OutgoingFrames| matches!(&to.waits[..], [.., one, next] if [one.waiter, next.waiter] == both);
@@ -484,7 +484,7 @@ impl Batch {
 
     /// Passes the output of commands in `linear` groups to the groups' drivers.
     #[inline]
-    pub(in crate::node) fn submit_held(&mut self) {
+    pub(crate) fn submit_held(&mut self) {
         while let Some((permit, output)) = self.held.pop() {
             permit.submit(output);
         }
@@ -492,10 +492,7 @@ impl Batch {
 
     /// Runs a request that has had its chance to wait for the disk without locks.
     #[inline]
-    pub(in crate::node) fn with_loads_under_locks<T>(
-        &mut self,
-        run: impl FnOnce(&mut Batch) -> T,
-    ) -> T {
+    pub(crate) fn with_loads_under_locks<T>(&mut self, run: impl FnOnce(&mut Batch) -> T) -> T {
         let before = std::mem::replace(&mut self.loads_under_locks, true);
         let ran = run(self);
         self.loads_under_locks = before;
@@ -503,12 +500,7 @@ impl Batch {
     }
 
     /// Delivers `reply` to its destination, or holds it while a group's command runs.
-    pub(in crate::node) fn complete(
-        &mut self,
-        reply_to: ReplyTo,
-        status: FwdStatus,
-        reply: ReplyBytes,
-    ) {
+    pub(crate) fn complete(&mut self, reply_to: ReplyTo, status: FwdStatus, reply: ReplyBytes) {
         if let Some(at) = self.holding.filter(|_| !matches!(reply_to, ReplyTo::Blocked { .. })) {
             return self.held[at].1.push(reply_to, status, reply);
         }

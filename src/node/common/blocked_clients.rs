@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::command::args::blocking::is_null_reply;
-use crate::command::txn::specs::is_wake_up;
-use crate::coordinator::blocked_queue::{
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_command::args::blocking::is_null_reply;
+use kvorum_command::txn::specs::is_wake_up;
+use kvorum_coordinator::blocked_queue::{
     BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaitCondition, WaiterId,
 };
-use crate::peer::message::FwdStatus;
-use crate::ring::topology::groups::GroupId;
-use crate::runtime::lock::Mutex;
+use kvorum_peer::message::FwdStatus;
+use kvorum_ring::topology::groups::GroupId;
+use kvorum_runtime::lock::Mutex;
 
 use super::OwnedRequest;
 use super::batch::{Batch, ReplyTo};
@@ -22,7 +22,7 @@ use super::slab::SlabKey;
 
 /// Where a connection's request is blocked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum BlockedAt {
+pub(crate) enum BlockedAt {
     /// In this node's queues.
     Local(WaiterId),
     /// In the queues of a `linear` group that this node leads.
@@ -37,56 +37,56 @@ pub(in crate::node) enum BlockedAt {
 
 /// A request blocked on this node.
 #[derive(Debug)]
-pub(in crate::node) struct BlockedClient {
-    pub(in crate::node) request: Arc<OwnedRequest>,
-    pub(in crate::node) vnode: VnodeId,
-    pub(in crate::node) reply_to: ReplyTo,
+pub(crate) struct BlockedClient {
+    pub(crate) request: Arc<OwnedRequest>,
+    pub(crate) vnode: VnodeId,
+    pub(crate) reply_to: ReplyTo,
     /// The coordinator in this node's routing table when it arrived.
-    pub(in crate::node) coordinator: Option<MemberIndex>,
+    pub(crate) coordinator: Option<MemberIndex>,
 }
 
 /// The requests blocked on this node.
 #[derive(Debug, Default)]
-pub(in crate::node) struct BlockedClients {
+pub(crate) struct BlockedClients {
     /// The `linear` group whose keys they wait for, if any.
     group: Option<GroupId>,
     count: AtomicUsize,
-    pub(in crate::node) table: Mutex<BlockedTable>,
+    pub(crate) table: Mutex<BlockedTable>,
     /// Whether there are ready keys that no batch has taken yet.
-    pub(in crate::node) is_due: AtomicBool,
+    pub(crate) is_due: AtomicBool,
 }
 
 /// The state behind the lock.
 #[derive(Debug, Default)]
-pub(in crate::node) struct BlockedTable {
-    pub(in crate::node) waits: BlockedQueue<BlockedClient>,
+pub(crate) struct BlockedTable {
+    pub(crate) waits: BlockedQueue<BlockedClient>,
     /// The forwarded requests, by peer and request id.
-    pub(in crate::node) forwarded: HashMap<(MemberIndex, u64), WaiterId>,
-    pub(in crate::node) due: Vec<Vec<u8>>,
+    pub(crate) forwarded: HashMap<(MemberIndex, u64), WaiterId>,
+    pub(crate) due: Vec<Vec<u8>>,
     /// Keys for which a wake-up has been sent. Their other waiters are looked at when they change
     /// again, or at the next tick in case its client has popped elsewhere.
     promised: BTreeSet<Vec<u8>>,
     /// Streams with consumers that claim, and when the next of their entries is idle for long enough.
     claim_timers: BTreeMap<Vec<u8>, MonotonicMs>,
     /// Requests returned to peers at shutdown that those have not confirmed yet.
-    pub(in crate::node) released: HashSet<(MemberIndex, u64)>,
+    pub(crate) released: HashSet<(MemberIndex, u64)>,
 }
 
 impl BlockedClients {
-    pub(in crate::node) fn of_group(group: GroupId) -> BlockedClients {
+    pub(crate) fn of_group(group: GroupId) -> BlockedClients {
         BlockedClients { group: Some(group), ..BlockedClients::default() }
     }
 
     /// Whether any request is blocked. A writer checks this while it holds the vnode's lock, or
     /// later.
-    pub(in crate::node) fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         // A blocked request takes that lock after it is counted, so a relaxed load is enough.
         self.count.load(Ordering::Relaxed) > 0
     }
 
     /// Whether clients wait at one of the keys, and will be served as soon as it has elements.
     #[inline(never)]
-    pub(in crate::node) fn any_at(&self, keys: &[&[u8]]) -> bool {
+    pub(crate) fn any_at(&self, keys: &[&[u8]]) -> bool {
         self.any() && {
             let table = self.table.lock();
             keys.iter().any(|key| table.waits.has_waiters(key) && !table.promised.contains(*key))
@@ -94,7 +94,7 @@ impl BlockedClients {
     }
 
     /// Blocks a request. Returns its id, and its ending if an unblock was requested in transit.
-    pub(in crate::node) fn enter(
+    pub(crate) fn enter(
         &self,
         conditions: Vec<(Vec<u8>, WaitCondition)>,
         runs: bool,
@@ -117,7 +117,7 @@ impl BlockedClients {
     }
 
     /// Starts an attempt for the next request blocked on `key`, at which `met` holds.
-    pub(in crate::node) fn begin(
+    pub(crate) fn begin(
         &self,
         key: &[u8],
         met: &WaitCondition,
@@ -157,7 +157,7 @@ impl BlockedClients {
     }
 
     /// Handles the reply of an attempt. Returns the reply to deliver, if the request is finished.
-    pub(in crate::node) fn on_attempt_done(
+    pub(crate) fn on_attempt_done(
         &self,
         id: WaiterId,
         status: FwdStatus,
@@ -190,11 +190,7 @@ impl BlockedClients {
     }
 
     /// Unblocks a request. Returns the reply to deliver now, if any.
-    pub(in crate::node) fn end(
-        &self,
-        id: WaiterId,
-        ending: UnblockReason,
-    ) -> Option<(ReplyTo, ReplyBytes)> {
+    pub(crate) fn end(&self, id: WaiterId, ending: UnblockReason) -> Option<(ReplyTo, ReplyBytes)> {
         let mut table = self.table.lock();
         let left = table.waits.unblock(id, ending)?;
         Some(self.end_with(&mut table, left, ending))
@@ -202,7 +198,7 @@ impl BlockedClients {
 
     /// Removes from the queues a served request that only awaits acknowledgements, so that the next
     /// one can run. Returns whether the batch's last write was such a request.
-    pub(in crate::node) fn release_served(&self, batch: &mut Batch) -> bool {
+    pub(crate) fn release_served(&self, batch: &mut Batch) -> bool {
         let Some(written) = batch.pending_writes.last_mut() else { return false };
         let ReplyTo::Blocked { id, .. } = written.reply_to else { return false };
         // XREADGROUP may have created its consumer, and found nothing.
@@ -221,7 +217,7 @@ impl BlockedClients {
     }
 
     /// Marks changed keys as ready for the clients blocked on them.
-    pub(in crate::node) fn signal_changed_keys<'k>(
+    pub(crate) fn signal_changed_keys<'k>(
         &self,
         batch: &mut Batch,
         keys: impl IntoIterator<Item = &'k [u8]>,
@@ -234,25 +230,25 @@ impl BlockedClients {
     }
 
     /// Makes the keys ready again for which wake-ups have been sent. Call at each tick.
-    pub(in crate::node) fn renew_promised(&self) {
+    pub(crate) fn renew_promised(&self) {
         let mut table = self.table.lock();
         let keys = std::mem::take(&mut table.promised);
         self.defer_keys(&mut table, Vec::from_iter(keys));
     }
 
     /// Has the waiters of `key` looked at again no later than the first tick from `at` on.
-    pub(in crate::node) fn set_claim_timer(&self, key: &[u8], at: MonotonicMs) {
+    pub(crate) fn set_claim_timer(&self, key: &[u8], at: MonotonicMs) {
         let mut table = self.table.lock();
         let timer = table.claim_timers.entry(key.to_vec()).or_insert(at);
         *timer = at.min(*timer);
     }
 
-    pub(in crate::node) fn has_claim_timers(&self) -> bool {
+    pub(crate) fn has_claim_timers(&self) -> bool {
         !self.table.lock().claim_timers.is_empty()
     }
 
     /// Makes the keys ready whose timers have run out. Call at each tick.
-    pub(in crate::node) fn fire_claim_timers(&self, now: MonotonicMs) {
+    pub(crate) fn fire_claim_timers(&self, now: MonotonicMs) {
         let (mut table, mut keys) = (self.table.lock(), Vec::new());
         let BlockedTable { waits, claim_timers, .. } = &mut *table;
         claim_timers.retain(|key, at| {
@@ -263,7 +259,7 @@ impl BlockedClients {
     }
 
     /// Wakes the consumers of a stream that has expired.
-    pub(in crate::node) fn signal_expiry(&self, key: &[u8]) {
+    pub(crate) fn signal_expiry(&self, key: &[u8]) {
         if !self.any() {
             return;
         }
@@ -274,7 +270,7 @@ impl BlockedClients {
     }
 
     /// Wakes the consumers whose streams may be gone, after a removal that does not name its keys.
-    pub(in crate::node) fn signal_flush(&self) {
+    pub(crate) fn signal_flush(&self) {
         let mut table = self.table.lock();
         let keys = table.waits.group_keys();
         keys.iter().for_each(|key| _ = table.waits.on_key_changed(key));
@@ -282,13 +278,7 @@ impl BlockedClients {
     }
 
     /// Handles a peer's request to end a blocking command that it forwarded.
-    pub(in crate::node) fn on_forward_end(
-        &self,
-        batch: &mut Batch,
-        peer: MemberIndex,
-        id: u64,
-        ending: u8,
-    ) {
+    pub(crate) fn on_forward_end(&self, batch: &mut Batch, peer: MemberIndex, id: u64, ending: u8) {
         let wait = {
             let mut table = self.table.lock();
             table.released.remove(&(peer, id));
@@ -304,7 +294,7 @@ impl BlockedClients {
     }
 
     /// Drops the requests blocked here for clients of `peer`, whose link has closed.
-    pub(in crate::node) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
+    pub(crate) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
         let from_peer = |blocked: &BlockedClient| match blocked.reply_to {
             ReplyTo::Peer { peer: origin, .. } => origin == peer,
             _ => false,
@@ -317,10 +307,7 @@ impl BlockedClients {
     }
 
     /// Removes the blocked requests that are not running and match `predicate`.
-    pub(in crate::node) fn take(
-        &self,
-        predicate: impl FnMut(&BlockedClient) -> bool,
-    ) -> Vec<BlockedClient> {
+    pub(crate) fn take(&self, predicate: impl FnMut(&BlockedClient) -> bool) -> Vec<BlockedClient> {
         let mut table = self.table.lock();
         let taken = table.waits.remove_queued_where(predicate);
         taken.iter().for_each(|left| self.on_removed(&mut table, left));

@@ -1,7 +1,7 @@
 //! The wall clock. The sans-I/O layers take its value as an argument.
 
-use crate::base::time::UnixMs;
-use crate::runtime::time::unix_time;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::time::unix_time;
 
 /// The current time.
 pub fn now() -> UnixMs {

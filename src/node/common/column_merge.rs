@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::resp::reply::Reply;
+use kvorum_base::id::NodeId;
+use kvorum_resp::reply::Reply;
 
 /// The meaning of the columns, which decides how they are merged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum ColumnMerge {
+pub(crate) enum ColumnMerge {
     /// The number of exchanges started.
     Started,
     /// The counters in [`PROGRESS`].
@@ -32,11 +32,7 @@ const PROGRESS: [&str; 8] = [
 
 impl ColumnMerge {
     /// Writes the merged reply.
-    pub(in crate::node) fn write<'a>(
-        self,
-        parts: impl Iterator<Item = &'a [u8]>,
-        reply: &mut Reply,
-    ) {
+    pub(crate) fn write<'a>(self, parts: impl Iterator<Item = &'a [u8]>, reply: &mut Reply) {
         let mut parts: Vec<Vec<i64>> = parts.map(numbers).collect();
         let own = if self == ColumnMerge::Divergence { parts.pop() } else { None };
         let at = |part: &Vec<i64>, column: usize| part.get(column).copied().unwrap_or(0);

@@ -7,12 +7,12 @@
 use std::fmt::{Display, Write};
 use std::time::Duration;
 
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::command::spec::parse::is_keyword;
-use crate::config::descriptor::find_setting;
-use crate::ring::database::Database;
-use crate::runtime::time::unix_time;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_config::descriptor::find_setting;
+use kvorum_ring::database::Database;
+use kvorum_runtime::time::unix_time;
 
 /// Longer arguments are truncated.
 const ARGUMENT_SIZE_MAX: usize = 128;
@@ -101,12 +101,13 @@ pub struct SlowCommand {
 }
 
 /// The SLOWLOG, for the commands of one client.
-pub(crate) trait SlowCommandSink: std::fmt::Debug + Send + Sync {
+pub trait SlowCommandSink: std::fmt::Debug + Send + Sync {
+    /// Records a slow command.
     fn record(&self, slow: SlowCommand);
 }
 
 /// A client, as the security logs name it.
-pub(crate) trait ClientDescription: Send + Sync {
+pub trait ClientDescription: Send + Sync {
     /// Its address, and its line in CLIENT LIST.
     fn address_and_line(&self, now: UnixMs) -> (String, String);
 }
@@ -118,14 +119,14 @@ impl SlowCommand {
     }
 
     /// Encodes it for a peer: microseconds, then the arguments.
-    pub(in crate::node) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.put_u64(self.duration.as_micros() as u64);
         self.args.iter().for_each(|arg| bytes.put_bytes(arg));
         bytes
     }
 
-    pub(in crate::node) fn decode(bytes: &[u8]) -> Result<SlowCommand, WireError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<SlowCommand, WireError> {
         let mut at = Cursor::new(bytes);
         let (duration, mut args) = (Duration::from_micros(at.u64()?), Vec::new());
         while !at.is_empty() {
@@ -136,7 +137,7 @@ impl SlowCommand {
 }
 
 /// The arguments without passwords, truncated as in SLOWLOG.
-pub(in crate::node) fn redacted_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
+pub(crate) fn redacted_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
     let start = wrapped_command_start(args);
     let shown = |(at, arg): (usize, &&[u8])| match arg.len() {
         _ if is_hidden(args, start, at) => b"(redacted)".to_vec(),

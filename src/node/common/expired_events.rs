@@ -16,18 +16,18 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::base::id::VnodeId;
-use crate::base::limits::VNODES_MAX;
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::runtime::lock::Mutex;
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::VNODES_MAX;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_runtime::lock::Mutex;
 
 /// How long an announced key is remembered if no watermark passes it.
 const REMEMBER_MS_MAX: u64 = 60_000;
 
 /// The expiries that have been announced.
 #[derive(Debug)]
-pub(in crate::node) struct ExpiredEvents {
+pub(crate) struct ExpiredEvents {
     /// When this node's last full sweep began.
     swept: AtomicU64,
     /// By vnode; zero while no coordinator has reported one.
@@ -48,7 +48,7 @@ impl Default for ExpiredEvents {
 
 impl ExpiredEvents {
     /// Whether it must be announced that `key` expired `at`. The caller holds the vnode's lock.
-    pub(in crate::node) fn should_announce(&self, vnode: VnodeId, key: &[u8], at: UnixMs) -> bool {
+    pub(crate) fn should_announce(&self, vnode: VnodeId, key: &[u8], at: UnixMs) -> bool {
         let is_overdue = self.overdue.lock().remove(key) == Some(at);
         (is_overdue || at > self.watermark(vnode))
             && self.announced.lock().insert(key.to_vec(), (vnode, at)) != Some((vnode, at))
@@ -56,7 +56,7 @@ impl ExpiredEvents {
 
     /// A write has stored `key`, which expires `at`. Its batch may have read the clock long before
     /// `now`. The caller holds the vnode's lock.
-    pub(in crate::node) fn on_stored(&self, key: &[u8], at: UnixMs, now: UnixMs) {
+    pub(crate) fn on_stored(&self, key: &[u8], at: UnixMs, now: UnixMs) {
         if at <= now {
             self.overdue.lock().insert(key.to_vec(), at);
         }
@@ -64,7 +64,7 @@ impl ExpiredEvents {
 
     /// Up to when the expiries of `vnode` have been announced. A coordinator of an earlier release
     /// does not report that, and is assumed to keep pace with this node's sweeps.
-    pub(in crate::node) fn watermark(&self, vnode: VnodeId) -> UnixMs {
+    pub(crate) fn watermark(&self, vnode: VnodeId) -> UnixMs {
         match self.watermarks[vnode.index()].load(Ordering::Relaxed) {
             0 => UnixMs(self.swept.load(Ordering::Relaxed)),
             reported => UnixMs(reported),
@@ -72,12 +72,12 @@ impl ExpiredEvents {
     }
 
     /// Every key of `vnode` that expired up to `to` has been announced.
-    pub(in crate::node) fn raise(&self, vnode: VnodeId, to: UnixMs) {
+    pub(crate) fn raise(&self, vnode: VnodeId, to: UnixMs) {
         self.watermarks[vnode.index()].fetch_max(to.0, Ordering::Relaxed);
     }
 
     /// Records that a sweep has visited all keys that had expired by `now`.
-    pub(in crate::node) fn sweep(&self, now: UnixMs) {
+    pub(crate) fn sweep(&self, now: UnixMs) {
         self.swept.store(now.0, Ordering::Relaxed);
         let is_needed =
             |vnode, at: UnixMs| at > self.watermark(vnode) && at.0 + REMEMBER_MS_MAX > now.0;
@@ -86,7 +86,7 @@ impl ExpiredEvents {
     }
 
     /// Encodes the known watermarks of `vnodes` for a peer.
-    pub(in crate::node) fn encode(&self, vnodes: impl Iterator<Item = VnodeId>) -> Vec<u8> {
+    pub(crate) fn encode(&self, vnodes: impl Iterator<Item = VnodeId>) -> Vec<u8> {
         let load =
             |vnode: VnodeId| (vnode.0, self.watermarks[vnode.index()].load(Ordering::Relaxed));
         let known: Vec<(u16, u64)> = vnodes.map(load).filter(|&(_, at)| at > 0).collect();
@@ -100,7 +100,7 @@ impl ExpiredEvents {
     }
 
     /// Raises the watermarks to those that a peer has encoded.
-    pub(in crate::node) fn merge(&self, encoded: &[u8]) -> Result<(), WireError> {
+    pub(crate) fn merge(&self, encoded: &[u8]) -> Result<(), WireError> {
         let mut cursor = Cursor::new(encoded);
         while !cursor.is_empty() {
             let (first, count, to) = (cursor.u16()?, cursor.u16()?, UnixMs(cursor.u64()?));

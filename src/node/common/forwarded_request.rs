@@ -2,92 +2,92 @@
 
 use std::sync::Arc;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::coordinator::blocked_queue::UnblockReason;
-use crate::coordinator::quorum::Quorum;
-use crate::coordinator::read_race::ReadRace;
-use crate::node::common::held_output::LeaderForward;
-use crate::peer::message::ForwardOptions;
+use crate::common::held_output::LeaderForward;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_coordinator::quorum::Quorum;
+use kvorum_coordinator::read_race::ReadRace;
+use kvorum_peer::message::ForwardOptions;
 
 use super::batch::ReplyTo;
 use super::{OwnedRequest, Request};
 
 /// A request forwarded to another node.
 #[derive(Debug)]
-pub(in crate::node) struct ForwardedRequest {
-    pub(in crate::node) reply_to: ReplyTo,
-    pub(in crate::node) peer: MemberIndex,
-    pub(in crate::node) writes: bool,
+pub(crate) struct ForwardedRequest {
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) peer: MemberIndex,
+    pub(crate) writes: bool,
     /// When it fails if its peer is silent.
-    pub(in crate::node) deadline: MonotonicMs,
-    pub(in crate::node) routing_deadline: MonotonicMs,
+    pub(crate) deadline: MonotonicMs,
+    pub(crate) routing_deadline: MonotonicMs,
     /// Set if it may block on a key there.
-    pub(in crate::node) remote_block: Option<Box<RemoteBlock>>,
+    pub(crate) remote_block: Option<Box<RemoteBlock>>,
     /// Set if another replica could run it too.
-    pub(in crate::node) retry: Option<ReadRetry>,
+    pub(crate) retry: Option<ReadRetry>,
     /// Set if it was sent to the leader of a `linear` group.
-    pub(in crate::node) leader: Option<LeaderForward>,
+    pub(crate) leader: Option<LeaderForward>,
 }
 
 impl ForwardedRequest {
     /// Whether it is at `peer`, as far as this node knows.
-    pub(in crate::node) fn is_at(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn is_at(&self, peer: MemberIndex) -> bool {
         self.awaited_peer() == peer
             && self.remote_block.as_ref().is_none_or(|remote| remote.is_at_peer())
     }
 
     /// The node whose reply it waits for.
-    pub(in crate::node) fn awaited_peer(&self) -> MemberIndex {
+    pub(crate) fn awaited_peer(&self) -> MemberIndex {
         self.race().map_or(self.peer, ReadRace::awaited_peer)
     }
 
     /// Its race, if it is a hedged read.
-    pub(in crate::node) fn race(&self) -> Option<&ReadRace> {
+    pub(crate) fn race(&self) -> Option<&ReadRace> {
         self.retry.as_ref()?.race.as_deref()
     }
 
     /// Whether it is a read that must be retried.
-    pub(in crate::node) fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         self.retry.as_ref().is_some_and(|retry| retry.is_lost)
     }
 }
 
 /// What is needed to rerun a forwarded read on another node.
 #[derive(Debug)]
-pub(in crate::node) struct ReadRetry {
-    pub(in crate::node) vnode: VnodeId,
+pub(crate) struct ReadRetry {
+    pub(crate) vnode: VnodeId,
     /// The quorum of its keys.
-    pub(in crate::node) quorum: Quorum,
-    pub(in crate::node) options: ForwardOptions,
-    pub(in crate::node) request: Box<[u8]>,
-    pub(in crate::node) since: MonotonicMs,
-    pub(in crate::node) is_multi_key: bool,
+    pub(crate) quorum: Quorum,
+    pub(crate) options: ForwardOptions,
+    pub(crate) request: Box<[u8]>,
+    pub(crate) since: MonotonicMs,
+    pub(crate) is_multi_key: bool,
     /// Its coordinator is lost, and the successor must run it again.
-    pub(in crate::node) is_lost: bool,
+    pub(crate) is_lost: bool,
     /// Set once a second replica has been asked.
-    pub(in crate::node) race: Option<Arc<ReadRace>>,
+    pub(crate) race: Option<Arc<ReadRace>>,
 }
 
 impl ReadRetry {
     /// Whether another replica than the coordinator may run the read.
-    pub(in crate::node) fn can_hedge(&self) -> bool {
+    pub(crate) fn can_hedge(&self) -> bool {
         self.quorum.is_strict() && !self.is_multi_key
     }
 }
 
 /// A forwarded request that may block on the node that runs it.
 #[derive(Debug)]
-pub(in crate::node) struct RemoteBlock {
-    pub(in crate::node) request: OwnedRequest,
+pub(crate) struct RemoteBlock {
+    pub(crate) request: OwnedRequest,
     /// Why it must end, if that was requested. The peer is notified until it replies.
-    pub(in crate::node) ending: Option<UnblockReason>,
-    pub(in crate::node) unserved: Option<RerouteTime>,
+    pub(crate) ending: Option<UnblockReason>,
+    pub(crate) unserved: Option<RerouteTime>,
 }
 
 /// When to reroute a request whose peer is no longer the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum RerouteTime {
+pub(crate) enum RerouteTime {
     /// At the tick after the next, so that a stopping node's goodbye arrives first.
     Soon,
     Now,
@@ -95,14 +95,14 @@ pub(in crate::node) enum RerouteTime {
 
 impl RemoteBlock {
     /// Creates the state if `request` is a blocking command.
-    pub(in crate::node) fn of(request: &Request<'_>) -> Option<Box<RemoteBlock>> {
+    pub(crate) fn of(request: &Request<'_>) -> Option<Box<RemoteBlock>> {
         let owned = || OwnedRequest::of(request);
         let remote = || Box::new(RemoteBlock { request: owned(), ending: None, unserved: None });
         request.can_block().then(remote)
     }
 
     /// Whether it is at the peer, as far as this node knows.
-    pub(in crate::node) const fn is_at_peer(&self) -> bool {
+    pub(crate) const fn is_at_peer(&self) -> bool {
         self.unserved.is_none()
     }
 }
@@ -110,7 +110,7 @@ impl RemoteBlock {
 impl ForwardedRequest {
     /// Requests the end of its wait; the peer is notified until it replies. A disconnected client
     /// needs no reply, but the peer must be notified by `deadline`.
-    pub(in crate::node) fn end(&mut self, ending: UnblockReason, deadline: MonotonicMs) {
+    pub(crate) fn end(&mut self, ending: UnblockReason, deadline: MonotonicMs) {
         if let Some(remote) = &mut self.remote_block
             && remote.ending.is_none()
         {

@@ -10,16 +10,16 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
-use crate::base::hash::Digest;
-use crate::base::time::MonotonicMs;
-use crate::resp::decode::decode;
-use crate::resp::reply::Protocol;
-use crate::resp::value::RespValue;
-use crate::ring::database::{Database, StoredKey};
-use crate::runtime::lock::Mutex;
-use crate::script::libraries::FunctionLibraries;
-use crate::script::library::FunctionLibrary;
-use crate::script::source::ScriptSha;
+use kvorum_base::hash::Digest;
+use kvorum_base::time::MonotonicMs;
+use kvorum_resp::decode::decode;
+use kvorum_resp::reply::Protocol;
+use kvorum_resp::value::RespValue;
+use kvorum_ring::database::{Database, StoredKey};
+use kvorum_runtime::lock::Mutex;
+use kvorum_script::libraries::FunctionLibraries;
+use kvorum_script::library::FunctionLibrary;
+use kvorum_script::source::ScriptSha;
 
 /// The key of the hash that maps each library's name to its source.
 pub static LIBRARIES_KEY: LazyLock<StoredKey> =
@@ -34,7 +34,7 @@ const REMOTE_TTL_MS: u64 = 1_000;
 
 /// Identifies the version of the libraries that was read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum LibraryVersion {
+pub(crate) enum LibraryVersion {
     /// Read locally, when the key had this state.
     Local(Digest),
     /// Fetched from other nodes at this time.
@@ -63,7 +63,7 @@ struct LibrarySnapshot {
 
 impl FunctionCache {
     /// Whether the last read is still current.
-    pub(in crate::node) fn is_fresh(&self, now: LibraryVersion) -> bool {
+    pub(crate) fn is_fresh(&self, now: LibraryVersion) -> bool {
         match (self.last.lock().version, now) {
             (Some(LibraryVersion::Remote(then)), LibraryVersion::Remote(now)) => {
                 now.0 < then.0 + REMOTE_TTL_MS
@@ -73,7 +73,7 @@ impl FunctionCache {
     }
 
     /// Updates the cache from the reply to HGETALL of [`LIBRARIES_KEY`].
-    pub(in crate::node) fn update(&self, version: LibraryVersion, reply: &[u8]) {
+    pub(crate) fn update(&self, version: LibraryVersion, reply: &[u8]) {
         let read = decode(reply, Protocol::Resp2).ok().flatten();
         let mut last = self.last.lock();
         *last = match read {
@@ -99,7 +99,7 @@ impl FunctionCache {
 
     /// The libraries from the last read, compiled by `load` on first use, and the text of the error
     /// reply if the latest attempt failed.
-    pub(in crate::node) fn last(
+    pub(crate) fn last(
         &self,
         load: impl Fn(&[Bytes]) -> FunctionLibraries,
     ) -> (Arc<FunctionLibraries>, Option<Vec<u8>>) {
@@ -109,17 +109,17 @@ impl FunctionCache {
     }
 
     /// Finds a compiled library by digest.
-    pub(in crate::node) fn loaded(&self, digest: &ScriptSha) -> Option<Arc<FunctionLibrary>> {
+    pub(crate) fn loaded(&self, digest: &ScriptSha) -> Option<Arc<FunctionLibrary>> {
         self.loaded.lock().get(digest).cloned()
     }
 
     /// Records how many libraries exist.
-    pub(in crate::node) fn set_library_count(&self, count: usize) {
+    pub(crate) fn set_library_count(&self, count: usize) {
         self.library_count.store(count, Ordering::Relaxed);
     }
 
     /// Caches a compiled library.
-    pub(in crate::node) fn insert(&self, library: &Arc<FunctionLibrary>) {
+    pub(crate) fn insert(&self, library: &Arc<FunctionLibrary>) {
         let mut loaded = self.loaded.lock();
         if loaded.len() >= self.library_count.load(Ordering::Relaxed) + SURPLUS_MAX {
             loaded.clear();

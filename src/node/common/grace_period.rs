@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::runtime::lock::Mutex;
+use kvorum_runtime::lock::Mutex;
 
 /// Number of counter shards over which batches are spread.
 const SHARDS: usize = 16;
@@ -27,7 +27,7 @@ struct GraceShard([AtomicUsize; PHASES]);
 
 /// Counts the running batches per phase.
 #[derive(Debug, Default)]
-pub(in crate::node) struct GracePeriods {
+pub(crate) struct GracePeriods {
     phase: AtomicUsize,
     shards: [GraceShard; SHARDS],
     next: AtomicUsize,
@@ -37,12 +37,12 @@ pub(in crate::node) struct GracePeriods {
 
 /// The phases that had running batches when a grace period started.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct GraceToken([bool; PHASES]);
+pub(crate) struct GraceToken([bool; PHASES]);
 
 impl GracePeriods {
     /// Starts a grace period by moving new batches to the next phase. `None` if all phases are in
     /// use, because other waiters are blocked by long-running batches.
-    pub(in crate::node) fn start_grace_period(&self) -> Option<GraceToken> {
+    pub(crate) fn start_grace_period(&self) -> Option<GraceToken> {
         let _one = self.advance_lock.lock();
         let phase = self.phase.load(Ordering::SeqCst);
         let next = (phase + 1) % PHASES;
@@ -60,7 +60,7 @@ impl GracePeriods {
 
     /// Whether all earlier batches have finished. A phase that was empty once is not checked again,
     /// since any batch in it now started later.
-    pub(in crate::node) fn has_elapsed(&self, token: &mut GraceToken) -> bool {
+    pub(crate) fn has_elapsed(&self, token: &mut GraceToken) -> bool {
         for (phase, is_waited_for) in token.0.iter_mut().enumerate() {
             *is_waited_for = *is_waited_for && !self.is_empty(phase);
         }
@@ -70,21 +70,21 @@ impl GracePeriods {
 
 /// One batch's registration.
 #[derive(Debug)]
-pub(in crate::node) struct GraceGuard {
+pub(crate) struct GraceGuard {
     periods: Arc<GracePeriods>,
     shard: usize,
     phase: Option<usize>,
 }
 
 impl GraceGuard {
-    pub(in crate::node) fn new(periods: &Arc<GracePeriods>) -> GraceGuard {
+    pub(crate) fn new(periods: &Arc<GracePeriods>) -> GraceGuard {
         let shard = periods.next.fetch_add(1, Ordering::Relaxed) % SHARDS;
         GraceGuard { periods: periods.clone(), shard, phase: None }
     }
 
     /// Marks the batch as running.
     #[inline]
-    pub(in crate::node) fn enter(&mut self) {
+    pub(crate) fn enter(&mut self) {
         if self.phase.is_none() {
             let phase = self.periods.phase.load(Ordering::SeqCst);
             self.periods.shards[self.shard].0[phase].fetch_add(1, Ordering::SeqCst);
@@ -94,7 +94,7 @@ impl GraceGuard {
 
     /// Marks the batch as finished: all of its output has been sent.
     #[inline]
-    pub(in crate::node) fn leave(&mut self) {
+    pub(crate) fn leave(&mut self) {
         if let Some(phase) = self.phase.take() {
             self.periods.shards[self.shard].0[phase].fetch_sub(1, Ordering::SeqCst);
         }

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::peer::message::FwdStatus;
-use crate::raft::log::{LogIndex, Term};
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_peer::message::FwdStatus;
+use kvorum_raft::log::{LogIndex, Term};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Instant;
 
 use super::OwnedRequest;
 use super::batch::ReplyTo;
@@ -30,29 +30,29 @@ use super::run_replies::RunPart;
 
 /// The batches that wait for a group's driver, and its monotonic clock.
 #[derive(Debug)]
-pub(in crate::node) struct HeldInbox {
-    pub(in crate::node) batches: Mutex<Vec<(GatePermit, HeldOutput)>>,
+pub(crate) struct HeldInbox {
+    pub(crate) batches: Mutex<Vec<(GatePermit, HeldOutput)>>,
     /// Wakes the driver.
-    pub(in crate::node) wake: Notify,
-    pub(in crate::node) clock: GroupClock,
+    pub(crate) wake: Notify,
+    pub(crate) clock: GroupClock,
 }
 
 /// The monotonic clock that a node's groups share.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct GroupClock {
+pub(crate) struct GroupClock {
     origin: Instant,
 }
 
 impl GroupClock {
-    pub(in crate::node) fn start() -> GroupClock {
+    pub(crate) fn start() -> GroupClock {
         GroupClock { origin: Instant::now() }
     }
 
-    pub(in crate::node) fn now(self) -> MonotonicMs {
+    pub(crate) fn now(self) -> MonotonicMs {
         MonotonicMs(self.origin.elapsed().as_millis() as u64)
     }
 
-    pub(in crate::node) fn instant_of(self, time: MonotonicMs) -> Instant {
+    pub(crate) fn instant_of(self, time: MonotonicMs) -> Instant {
         self.origin + Duration::from_millis(time.0)
     }
 }
@@ -60,50 +60,50 @@ impl GroupClock {
 /// Admits commands to one loaded store of a group. A reloaded store has a new gate, so a command
 /// that still runs on the old one cannot become part of a later term.
 #[derive(Debug)]
-pub(in crate::node) struct CommandGate {
+pub(crate) struct CommandGate {
     /// The term in which commands run; 0 while the gate is closed.
     term: AtomicU64,
     permits: AtomicUsize,
     /// The index of the open entry. It is raised before the previous entry is sent or synced.
-    pub(in crate::node) open_index: AtomicU64,
+    pub(crate) open_index: AtomicU64,
     /// The group clock minus the monotonic clock.
-    pub(in crate::node) clock_offset: AtomicI64,
+    pub(crate) clock_offset: AtomicI64,
     inbox: Arc<HeldInbox>,
 }
 
 /// The right of a batch to run commands. It ends when the driver has taken the batch's output.
 #[derive(Debug)]
-pub(in crate::node) struct GatePermit {
+pub(crate) struct GatePermit {
     gate: Arc<CommandGate>,
-    pub(in crate::node) term: Term,
-    pub(in crate::node) first: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) first: LogIndex,
     /// The group's time when it was issued.
-    pub(in crate::node) now: UnixMs,
+    pub(crate) now: UnixMs,
 }
 
 impl CommandGate {
     /// Creates a closed gate.
-    pub(in crate::node) fn new(inbox: &Arc<HeldInbox>) -> CommandGate {
+    pub(crate) fn new(inbox: &Arc<HeldInbox>) -> CommandGate {
         let (term, permits, open_index, clock_offset) = Default::default();
         CommandGate { term, permits, open_index, clock_offset, inbox: inbox.clone() }
     }
 
-    pub(in crate::node) fn open(&self, term: Term) {
+    pub(crate) fn open(&self, term: Term) {
         self.term.store(term.0, Ordering::SeqCst);
     }
 
     /// Closes the gate, and returns whether all permits have ended.
-    pub(in crate::node) fn close(&self) -> bool {
+    pub(crate) fn close(&self) -> bool {
         self.term.store(0, Ordering::SeqCst);
         self.permits.load(Ordering::SeqCst) == 0
     }
 
     /// The term, if the gate is open.
-    pub(in crate::node) fn term(&self) -> Option<Term> {
+    pub(crate) fn term(&self) -> Option<Term> {
         Some(Term(self.term.load(Ordering::SeqCst))).filter(|term| term.0 > 0)
     }
 
-    pub(in crate::node) fn enter(self: &Arc<Self>) -> Option<GatePermit> {
+    pub(crate) fn enter(self: &Arc<Self>) -> Option<GatePermit> {
         // Count first, so that either this sees the gate closed or `close` sees the permit.
         self.permits.fetch_add(1, Ordering::SeqCst);
         let (term, first, now) = Default::default();
@@ -117,12 +117,12 @@ impl CommandGate {
 }
 
 impl GatePermit {
-    pub(in crate::node) fn is_for(&self, gate: &Arc<CommandGate>) -> bool {
+    pub(crate) fn is_for(&self, gate: &Arc<CommandGate>) -> bool {
         Arc::ptr_eq(&self.gate, gate)
     }
 
     /// Passes the output of its commands to the driver.
-    pub(in crate::node) fn submit(self, output: HeldOutput) {
+    pub(crate) fn submit(self, output: HeldOutput) {
         if output.has_writes || !output.is_empty() {
             let inbox = self.gate.inbox.clone();
             inbox.batches.lock().push((self, output));
@@ -139,23 +139,23 @@ impl Drop for GatePermit {
 
 /// A reply that waits for a commit.
 #[derive(Debug)]
-pub(in crate::node) struct HeldReply {
-    pub(in crate::node) reply_to: ReplyTo,
-    pub(in crate::node) status: FwdStatus,
-    pub(in crate::node) reply: ReplyBytes,
+pub(crate) struct HeldReply {
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) status: FwdStatus,
+    pub(crate) reply: ReplyBytes,
     /// Whether its command may have written.
-    pub(in crate::node) is_write: bool,
+    pub(crate) is_write: bool,
 }
 
 /// Everything that a batch's commands in one group have produced for clients.
 #[derive(Debug, Default)]
-pub(in crate::node) struct HeldOutput {
-    pub(in crate::node) replies: Vec<HeldReply>,
-    pub(in crate::node) events: Vec<PendingMessage>,
-    pub(in crate::node) invalidations: Vec<Invalidation>,
+pub(crate) struct HeldOutput {
+    pub(crate) replies: Vec<HeldReply>,
+    pub(crate) events: Vec<PendingMessage>,
+    pub(crate) invalidations: Vec<Invalidation>,
     /// Whether any of the commands, and whether the current one, may write.
-    pub(in crate::node) has_writes: bool,
-    pub(in crate::node) is_writing: bool,
+    pub(crate) has_writes: bool,
+    pub(crate) is_writing: bool,
 }
 
 impl HeldOutput {
@@ -178,28 +178,28 @@ impl HeldOutput {
 
 /// A request that waits until its group has a leader that serves.
 #[derive(Debug)]
-pub(in crate::node) struct WaitingRequest {
-    pub(in crate::node) request: OwnedRequest,
-    pub(in crate::node) reply_to: ReplyTo,
-    pub(in crate::node) routing_deadline: MonotonicMs,
+pub(crate) struct WaitingRequest {
+    pub(crate) request: OwnedRequest,
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) routing_deadline: MonotonicMs,
 }
 
 /// A group's waiting requests, in order. While there are any, new ones queue behind them.
 #[derive(Debug, Default)]
-pub(in crate::node) struct WaitingQueue {
+pub(crate) struct WaitingQueue {
     requests: Mutex<VecDeque<WaitingRequest>>,
     /// Stays set until the requests that were taken have been dispatched.
     is_active: AtomicBool,
     /// Wakes the task that dispatches them.
-    pub(in crate::node) wake: Notify,
+    pub(crate) wake: Notify,
 }
 
 impl WaitingQueue {
-    pub(in crate::node) fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.is_active.load(Ordering::Acquire)
     }
 
-    pub(in crate::node) fn push(&self, request: WaitingRequest) {
+    pub(crate) fn push(&self, request: WaitingRequest) {
         let mut requests = self.requests.lock();
         requests.push_back(request);
         if !self.is_active.swap(true, Ordering::AcqRel) {
@@ -208,14 +208,14 @@ impl WaitingQueue {
     }
 
     /// Takes all requests. If there are none, the queue is no longer active.
-    pub(in crate::node) fn take(&self) -> VecDeque<WaitingRequest> {
+    pub(crate) fn take(&self) -> VecDeque<WaitingRequest> {
         let mut requests = self.requests.lock();
         self.is_active.store(!requests.is_empty(), Ordering::Release);
         std::mem::take(&mut requests)
     }
 
     /// Returns requests that must wait longer to the front.
-    pub(in crate::node) fn put_back(&self, mut earlier: VecDeque<WaitingRequest>) {
+    pub(crate) fn put_back(&self, mut earlier: VecDeque<WaitingRequest>) {
         let mut requests = self.requests.lock();
         self.is_active.fetch_or(!earlier.is_empty(), Ordering::AcqRel);
         earlier.append(&mut requests);
@@ -225,8 +225,8 @@ impl WaitingQueue {
 
 /// What a node remembers of a request that it has forwarded to a group's leader.
 #[derive(Debug)]
-pub(in crate::node) struct LeaderForward {
-    pub(in crate::node) queue: Arc<WaitingQueue>,
+pub(crate) struct LeaderForward {
+    pub(crate) queue: Arc<WaitingQueue>,
     /// A read, which may run again at the next leader. A write is never sent twice.
-    pub(in crate::node) read: Option<Box<OwnedRequest>>,
+    pub(crate) read: Option<Box<OwnedRequest>>,
 }

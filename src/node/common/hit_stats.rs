@@ -5,16 +5,16 @@
 
 use std::cell::{Cell, RefCell};
 
-use crate::base::id::{Actor, NodeId};
-use crate::causality::context::VersionVector;
-use crate::metrics::counters::Metrics;
-use crate::value::context_token::TokenSigner;
-use crate::value::entry::Entry;
-use crate::value::view::{AccessInfo, KeyReader, KeyView};
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_causality::context::VersionVector;
+use kvorum_metrics::counters::Metrics;
+use kvorum_value::context_token::TokenSigner;
+use kvorum_value::entry::Entry;
+use kvorum_value::view::{AccessInfo, KeyReader, KeyView};
 
 /// Lookups not yet added to the node's counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::node) struct HitStats {
+pub(crate) struct HitStats {
     hits: u64,
     misses: u64,
 }
@@ -22,13 +22,13 @@ pub(in crate::node) struct HitStats {
 impl HitStats {
     /// Counts one lookup.
     #[inline]
-    pub(in crate::node) fn record(&mut self, is_hit: bool) {
+    pub(crate) fn record(&mut self, is_hit: bool) {
         self.hits += u64::from(is_hit);
         self.misses += u64::from(!is_hit);
     }
 
     /// Adds the lookups to the node's counters and resets them.
-    pub(in crate::node) fn flush_to(&mut self, metrics: &Metrics) {
+    pub(crate) fn flush_to(&mut self, metrics: &Metrics) {
         let HitStats { hits, misses } = std::mem::take(self);
         if hits > 0 {
             metrics.keyspace_hits.add(hits);
@@ -40,7 +40,7 @@ impl HitStats {
 }
 
 /// A view wrapper that counts lookups.
-pub(in crate::node) struct CountingViews<'a, V> {
+pub(crate) struct CountingViews<'a, V> {
     views: &'a V,
     stats: Cell<HitStats>,
     /// The keys that were not found, if `keymiss` events are enabled.
@@ -49,17 +49,13 @@ pub(in crate::node) struct CountingViews<'a, V> {
 
 impl<'a, V: KeyReader> CountingViews<'a, V> {
     /// Continues counting from `stats`. With `records_misses`, also records the missing keys.
-    pub(in crate::node) fn new(
-        views: &'a V,
-        stats: HitStats,
-        records_misses: bool,
-    ) -> CountingViews<'a, V> {
+    pub(crate) fn new(views: &'a V, stats: HitStats, records_misses: bool) -> CountingViews<'a, V> {
         let missing = records_misses.then(RefCell::default);
         CountingViews { views, stats: Cell::new(stats), missing }
     }
 
     /// The keys that were not found, if they were recorded.
-    pub(in crate::node) fn missing(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn missing(&self) -> Vec<Vec<u8>> {
         self.missing.as_ref().map(RefCell::take).unwrap_or_default()
     }
 
@@ -70,7 +66,7 @@ impl<'a, V: KeyReader> CountingViews<'a, V> {
     }
 
     /// The lookups so far.
-    pub(in crate::node) fn stats(&self) -> HitStats {
+    pub(crate) fn stats(&self) -> HitStats {
         self.stats.get()
     }
 }
@@ -144,7 +140,7 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
 
 #[cfg(test)]
 mod tests {
-    use crate::value::view::{ValueKind, ViewValue};
+    use kvorum_value::view::{ValueKind, ViewValue};
 
     use super::*;
 

@@ -11,21 +11,21 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Instant;
 
 /// How long nothing must change, and how often an idle node's loops run.
-pub(in crate::node) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Costly checks run once in so many idle intervals.
 const RESTING_INTERVALS: u64 = 16;
 
 /// Numbers that change whenever there may be new work.
-pub(in crate::node) type ActivityCounters = [u64; 3];
+pub(crate) type ActivityCounters = [u64; 3];
 
 /// Where background loops wait while the node is idle.
 #[derive(Debug, Default)]
-pub(in crate::node) struct IdleGate {
+pub(crate) struct IdleGate {
     /// The intervals that the node has been idle for.
     idle_intervals: AtomicU64,
     /// The counters at the last poll, and when the current interval began.
@@ -34,17 +34,17 @@ pub(in crate::node) struct IdleGate {
 }
 
 impl IdleGate {
-    pub(in crate::node) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.idle_intervals.load(SeqCst) > 0
     }
 
     /// Whether costly checks are left out in this interval.
-    pub(in crate::node) fn is_resting(&self) -> bool {
+    pub(crate) fn is_resting(&self) -> bool {
         !self.idle_intervals.load(SeqCst).is_multiple_of(RESTING_INTERVALS)
     }
 
     /// Returns at once unless the node is idle.
-    pub(in crate::node) async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         let opened = self.opened.notified();
         if self.is_idle() {
             opened.await;
@@ -52,7 +52,7 @@ impl IdleGate {
     }
 
     /// The same for a costly loop, which also waits while the node [rests](Self::is_resting).
-    pub(in crate::node) async fn wait_long(&self) {
+    pub(crate) async fn wait_long(&self) {
         self.wait().await;
         while self.is_resting() {
             self.wait().await;
@@ -60,12 +60,12 @@ impl IdleGate {
     }
 
     /// Reports a change that the counters do not show.
-    pub(in crate::node) fn record_activity(&self) {
+    pub(crate) fn record_activity(&self) {
         *self.last.lock() = None;
     }
 
     /// Call on every tick. `has_work` is asked after each interval without a change.
-    pub(in crate::node) fn poll(
+    pub(crate) fn poll(
         &self,
         now: Instant,
         counters: ActivityCounters,

@@ -9,21 +9,21 @@
 
 use std::sync::Arc;
 
-use crate::base::events::{EventClass, EventClassSet};
-use crate::command::spec::event::{KeyEvent, KeyEvents};
-use crate::node::common::clock;
-use crate::ring::database::{Database, name_of};
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::view::KeyReader;
+use crate::common::clock;
+use kvorum_base::events::{EventClass, EventClassSet};
+use kvorum_command::spec::event::{KeyEvent, KeyEvents};
+use kvorum_ring::database::{Database, name_of};
+use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::view::KeyReader;
 
 use super::expired_events::ExpiredEvents;
 use super::publish_batch::{ChannelKind, PendingMessage};
 use super::reply_queue::ReplyQueue;
-use crate::base::id::MemberIndex;
+use kvorum_base::id::MemberIndex;
 
 /// A cache invalidation for tracking clients.
 #[derive(Clone, Debug)]
-pub(in crate::node) enum Invalidation {
+pub(crate) enum Invalidation {
     /// A key by its stored name, and the source of the write: the forwarded request, or else the
     /// local connection.
     Key(Box<[u8]>, Option<(MemberIndex, u64)>, Option<Arc<ReplyQueue>>),
@@ -35,44 +35,44 @@ pub(in crate::node) enum Invalidation {
 
 /// A changed key, for tracking clients in broadcast mode.
 #[derive(Debug)]
-pub(in crate::node) struct BroadcastKey {
+pub(crate) struct BroadcastKey {
     /// Its name as clients see it.
-    pub(in crate::node) name: Box<[u8]>,
+    pub(crate) name: Box<[u8]>,
     /// The local connection that changed it, if any.
-    pub(in crate::node) origin: Option<Arc<ReplyQueue>>,
+    pub(crate) origin: Option<Arc<ReplyQueue>>,
 }
 
 /// The keyspace events and invalidations that a batch collects.
 #[derive(Debug, Default)]
-pub(in crate::node) struct KeyspaceEvents {
+pub(crate) struct KeyspaceEvents {
     /// The enabled event classes at the start of the batch.
-    pub(in crate::node) classes: EventClassSet,
+    pub(crate) classes: EventClassSet,
     /// Whether any client has tracking enabled.
-    pub(in crate::node) is_tracked: bool,
+    pub(crate) is_tracked: bool,
     /// Invalidations for keys that clients may have cached.
-    pub(in crate::node) changed: Vec<Invalidation>,
+    pub(crate) changed: Vec<Invalidation>,
     /// The keys, changed here or at a peer, that local BCAST clients have yet to be sent.
-    pub(in crate::node) broadcast_keys: Vec<BroadcastKey>,
+    pub(crate) broadcast_keys: Vec<BroadcastKey>,
     /// The current request, if a peer forwarded it.
-    pub(in crate::node) forwarded: Option<(MemberIndex, u64)>,
+    pub(crate) forwarded: Option<(MemberIndex, u64)>,
     /// Local clients' forwarded requests that peers have answered in this batch.
-    pub(in crate::node) answered: Vec<(u64, Arc<ReplyQueue>)>,
+    pub(crate) answered: Vec<(u64, Arc<ReplyQueue>)>,
     /// The connection of the current request, if it is local.
-    pub(in crate::node) session: Option<Arc<ReplyQueue>>,
+    pub(crate) session: Option<Arc<ReplyQueue>>,
     /// The events as pub/sub messages.
-    pub(in crate::node) messages: Vec<PendingMessage>,
+    pub(crate) messages: Vec<PendingMessage>,
     /// While set, collects the keys of `keymiss` events, which another node will emit.
-    pub(in crate::node) held_misses: Option<Vec<Vec<u8>>>,
+    pub(crate) held_misses: Option<Vec<Vec<u8>>>,
 }
 
 impl KeyspaceEvents {
     /// Whether events or invalidations are collected.
-    pub(in crate::node) const fn is_enabled(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         self.is_tracked || self.classes.is_enabled()
     }
 
     /// Emits an event for a key, given by its stored name.
-    pub(in crate::node) fn emit(&mut self, class: EventClass, event: &str, key: &[u8]) {
+    pub(crate) fn emit(&mut self, class: EventClass, event: &str, key: &[u8]) {
         if !self.classes.contains(class) {
             return;
         }
@@ -96,13 +96,13 @@ impl KeyspaceEvents {
 
     /// Emits `keymiss` for the keys that a read did not find.
     #[inline]
-    pub(in crate::node) fn emit_misses(&mut self, keys: &[Vec<u8>]) {
+    pub(crate) fn emit_misses(&mut self, keys: &[Vec<u8>]) {
         keys.iter().for_each(|key| self.emit(EventClass::Miss, "keymiss", key));
     }
 
     /// Returns whether a key exists before it is changed. Emits its `expired` event if that is
     /// still due.
-    pub(in crate::node) fn before_change(
+    pub(crate) fn before_change(
         &mut self,
         keys: &VnodeWrite<'_>,
         key: &[u8],
@@ -126,33 +126,33 @@ impl KeyspaceEvents {
     }
 
     /// Records a change that has no local writer, and whose events were emitted elsewhere.
-    pub(in crate::node) fn on_merged(&mut self, key: &[u8]) {
+    pub(crate) fn on_merged(&mut self, key: &[u8]) {
         if self.is_tracked {
             self.changed.push(Invalidation::Merged(key.into()));
         }
     }
 
     /// Records that one database or all were flushed.
-    pub(in crate::node) fn on_flushed(&mut self) {
+    pub(crate) fn on_flushed(&mut self) {
         if self.is_tracked {
             self.changed.push(Invalidation::All);
         }
     }
 
     /// Records the expiry of a key.
-    pub(in crate::node) fn on_expired(&mut self, key: &[u8]) {
+    pub(crate) fn on_expired(&mut self, key: &[u8]) {
         self.invalidate(key);
         self.emit(EventClass::Expired, "expired", key);
     }
 
     /// Records the eviction of a key.
-    pub(in crate::node) fn on_evicted(&mut self, key: &[u8]) {
+    pub(crate) fn on_evicted(&mut self, key: &[u8]) {
         self.invalidate(key);
         self.emit(EventClass::Evicted, "evicted", key);
     }
 
     /// Records the expiry of hash fields; `is_gone` if they were the last.
-    pub(in crate::node) fn on_fields_expired(&mut self, key: &[u8], is_gone: bool) {
+    pub(crate) fn on_fields_expired(&mut self, key: &[u8], is_gone: bool) {
         self.invalidate(key);
         self.emit(EventClass::Hash, "hexpired", key);
         if is_gone {
@@ -161,7 +161,7 @@ impl KeyspaceEvents {
     }
 
     /// Emits events for keys that were not changed.
-    pub(in crate::node) fn emit_all(&mut self, notifications: &[(&[u8], KeyEvents)]) {
+    pub(crate) fn emit_all(&mut self, notifications: &[(&[u8], KeyEvents)]) {
         for (key, events) in notifications {
             events.iter().for_each(|event| self.emit(event.class, event.name, key));
         }
@@ -169,7 +169,7 @@ impl KeyspaceEvents {
 
     /// Emits the events of an applied change. `existed` is whether the key existed, and
     /// `previous_key` is the key of the previous change.
-    pub(in crate::node) fn changed(
+    pub(crate) fn changed(
         &mut self,
         views: &dyn KeyReader,
         (key, events): (&[u8], KeyEvents),

@@ -11,7 +11,7 @@ pub mod function_cache;
 pub(super) mod grace_period;
 pub(super) mod held_output;
 pub(super) mod hit_stats;
-pub(in crate::node) mod idle_gate;
+pub(crate) mod idle_gate;
 pub(super) mod keyspace_events;
 pub mod options;
 pub mod publish_batch;
@@ -25,23 +25,24 @@ pub mod watched_keys;
 
 use smallvec::SmallVec;
 
-use crate::base::id::{Slot, VnodeId};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::keyspec::KeyPositions;
-use crate::command::spec::{ExecKind, Spec};
-use crate::coordinator::admission::RequestTraits;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::database::Database;
-use crate::storage::store::no_touch::TouchGuard;
+use kvorum_base::id::{Slot, VnodeId};
+use kvorum_base::unlikely;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::keyspec::KeyPositions;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_coordinator::admission::RequestTraits;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::database::Database;
+use kvorum_storage::store::no_touch::TouchGuard;
 
 /// A request whose command, arity and permission have been checked.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// The command's spec.
     pub spec: &'static Spec,
-    /// Name and arguments, with keys [as they are stored](crate::ring::database).
+    /// Name and arguments, with keys [as they are stored](kvorum_ring::database).
     pub args: &'a [&'a [u8]],
     /// The database that it applies to, if it names no key.
     pub database: Database,
@@ -75,11 +76,13 @@ pub(super) struct LocatedKey<'a> {
 
 /// A command that has been looked up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ResolvedCommand<'a> {
-    pub(crate) spec: &'static Spec,
-    pub(crate) args: &'a [&'a [u8]],
+pub struct ResolvedCommand<'a> {
+    /// The command's entry in the table.
+    pub spec: &'static Spec,
+    /// Its name and arguments.
+    pub args: &'a [&'a [u8]],
     /// The slot of the first argument, if it is known.
-    pub(crate) slot: Option<Slot>,
+    pub slot: Option<Slot>,
 }
 
 /// A request that owns its arguments, and so outlives the input buffer.

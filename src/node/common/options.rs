@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::peer::encryption::LinkEncryption;
-use crate::peer::keyring::Keyring;
-use crate::peer::options::ClusterSecret;
-use crate::peer::stream::BacklogLimits;
-use crate::ring::contract::Contract;
-use crate::ring::layout::Layout;
-use crate::ring::member::Address;
-use crate::ring::topology::Topology;
-use crate::storage::node_state::peer_addresses::AddressChangeMap;
+use kvorum_base::id::NodeId;
+use kvorum_peer::encryption::LinkEncryption;
+use kvorum_peer::keyring::Keyring;
+use kvorum_peer::options::ClusterSecret;
+use kvorum_peer::stream::BacklogLimits;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::layout::Layout;
+use kvorum_ring::member::Address;
+use kvorum_ring::topology::Topology;
+use kvorum_storage::node_state::peer_addresses::AddressChangeMap;
 
 /// Startup configuration of a node.
 #[derive(Clone, Debug)]

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::lock::RwLock;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::lock::RwLock;
 
 use super::reply_queue::ReplyQueue;
-use crate::base::id::MemberIndex;
+use kvorum_base::id::MemberIndex;
 
 /// The kind of a subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +33,7 @@ pub enum ChannelKind {
 
 impl ChannelKind {
     /// The wire code.
-    pub(in crate::node) const fn code(self) -> u8 {
+    pub(crate) const fn code(self) -> u8 {
         match self {
             ChannelKind::Channel => 0,
             ChannelKind::Pattern => 1,
@@ -41,7 +41,7 @@ impl ChannelKind {
         }
     }
 
-    pub(in crate::node) const fn of(code: u8) -> Option<ChannelKind> {
+    pub(crate) const fn of(code: u8) -> Option<ChannelKind> {
         match code {
             0 => Some(ChannelKind::Channel),
             1 => Some(ChannelKind::Pattern),
@@ -54,26 +54,26 @@ impl ChannelKind {
 /// A message that has not been published yet, such as one that waits for its transaction to
 /// succeed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::node) struct PendingMessage {
-    pub(in crate::node) kind: ChannelKind,
-    pub(in crate::node) channel: Box<[u8]>,
-    pub(in crate::node) payload: Box<[u8]>,
+pub(crate) struct PendingMessage {
+    pub(crate) kind: ChannelKind,
+    pub(crate) channel: Box<[u8]>,
+    pub(crate) payload: Box<[u8]>,
 }
 
 /// The subscribers of one name.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Subscribers {
+pub(crate) struct Subscribers {
     /// Local connections, each once, sorted by address in memory.
-    pub(in crate::node) local: Vec<Arc<ReplyQueue>>,
+    pub(crate) local: Vec<Arc<ReplyQueue>>,
     /// The subscriber counts that other nodes have reported.
-    pub(in crate::node) remote: SmallVec<[(MemberIndex, u32); 2]>,
+    pub(crate) remote: SmallVec<[(MemberIndex, u32); 2]>,
 }
 
 /// A channel or pattern that has subscribers.
 #[derive(Debug)]
-pub(in crate::node) struct Topic {
-    pub(in crate::node) name: Bytes,
-    pub(in crate::node) subscribers: RwLock<Subscribers>,
+pub(crate) struct Topic {
+    pub(crate) name: Bytes,
+    pub(crate) subscribers: RwLock<Subscribers>,
 }
 
 /// One message. The ranges index the batch's buffer.
@@ -88,7 +88,7 @@ struct EncodedMessage {
 
 /// Encoded messages and their local recipients.
 #[derive(Debug, Default)]
-pub(in crate::node) struct PublishBatch {
+pub(crate) struct PublishBatch {
     buffer: BytesMut,
     messages: Vec<EncodedMessage>,
     wakes: Vec<Arc<ReplyQueue>>,
@@ -115,18 +115,18 @@ impl PushRun {
 }
 
 impl PublishBatch {
-    pub(in crate::node) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }
 
     /// Drops all messages.
-    pub(in crate::node) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.buffer.clear();
         self.messages.clear();
     }
 
     /// Adds a message for local subscribers.
-    pub(in crate::node) fn add(
+    pub(crate) fn add(
         &mut self,
         kind: ChannelKind,
         channel: &[u8],
@@ -155,7 +155,7 @@ impl PublishBatch {
 
     /// Delivers all messages to local subscribers. One with more than `size_max` unread bytes is
     /// disconnected.
-    pub(in crate::node) fn deliver(&mut self, size_max: usize) {
+    pub(crate) fn deliver(&mut self, size_max: usize) {
         let text = self.buffer.split().freeze();
         let messages = std::mem::take(&mut self.messages);
         let has_same_recipients = |one: &EncodedMessage, other: &EncodedMessage| {

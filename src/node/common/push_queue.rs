@@ -15,8 +15,8 @@ use std::mem;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::base::wire::WireWrite;
-use crate::resp::reply::Protocol;
+use kvorum_base::wire::WireWrite;
+use kvorum_resp::reply::Protocol;
 
 /// Longer pushes are shared, and copied only when they are written.
 const COPY_SIZE_MAX: usize = 16 << 10;

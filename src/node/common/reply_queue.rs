@@ -16,11 +16,11 @@ use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
-use crate::base::id::MemberIndex;
-use crate::base::wire::WireWrite;
-use crate::coordinator::blocked_queue::UnblockReason;
-use crate::resp::reply::Protocol;
-use crate::runtime::lock::Mutex;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::wire::WireWrite;
+use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_resp::reply::Protocol;
+use kvorum_runtime::lock::Mutex;
 
 use super::blocked_clients::BlockedAt;
 use super::command_trace::{ClientDescription, SlowCommand, SlowCommandSink};
@@ -32,7 +32,7 @@ const PUSH_WRITE_SIZE: usize = 256 << 10;
 
 /// The reply to a write whose coordinator was lost before it answered. Many clients get a closed
 /// connection instead.
-pub const COORDINATOR_LOST_REPLY: &[u8] =
+pub(crate) const COORDINATOR_LOST_REPLY: &[u8] =
     b"-UNCERTAIN the coordinator did not answer, the write may have been done\r\n";
 
 /// An encoded reply; most fit inline.
@@ -63,7 +63,7 @@ struct ReplyRing {
     blocked_at: Option<BlockedAt>,
     /// Why it must be unblocked, if that was requested. Stored here because the request may be in
     /// transit between two locations.
-    pub(in crate::node) ending: Option<UnblockReason>,
+    pub(crate) ending: Option<UnblockReason>,
     /// Whether the blocked request has been served, and its reply is on the way.
     is_served: bool,
     /// The position of an EXEC whose outcome the session needs, and whether its commands ran.
@@ -150,7 +150,7 @@ impl ReplyQueue {
 
     /// Records where the last request is blocked; no other request runs until it is answered.
     /// Returns the ending if an unblock was requested before it got there.
-    pub(in crate::node) fn block_at(&self, location: BlockedAt) -> Option<UnblockReason> {
+    pub(crate) fn block_at(&self, location: BlockedAt) -> Option<UnblockReason> {
         let mut ring = self.ring.lock();
         (ring.blocked_at, ring.is_served) = (Some(location), false);
         if !ring.pushes.is_empty() {
@@ -161,20 +161,20 @@ impl ReplyQueue {
     }
 
     /// Records that the blocked request was served, and only its reply is outstanding.
-    pub(in crate::node) fn clear_blocked(&self) {
+    pub(crate) fn clear_blocked(&self) {
         let mut ring = self.ring.lock();
         (ring.blocked_at, ring.ending) = (None, None);
     }
 
     /// Records that the request blocked at `location` has changed a key, so that pushes no longer
     /// overtake its reply. It still counts as blocked: it is routed again if its link breaks.
-    pub(in crate::node) fn mark_served(&self, location: BlockedAt) {
+    pub(crate) fn mark_served(&self, location: BlockedAt) {
         let mut ring = self.ring.lock();
         ring.is_served |= ring.blocked_at == Some(location);
     }
 
     /// Requests that the last request be unblocked. Returns where it is blocked, if it is.
-    pub(in crate::node) fn request_unblock(&self, ending: UnblockReason) -> Option<BlockedAt> {
+    pub(crate) fn request_unblock(&self, ending: UnblockReason) -> Option<BlockedAt> {
         let mut ring = self.ring.lock();
         ring.ending = ring.blocked_at.and(Some(ending));
         if ring.blocked_at == Some(BlockedAt::Task) {
@@ -184,7 +184,7 @@ impl ReplyQueue {
     }
 
     /// Waits until the request at [`BlockedAt::Task`] must be unblocked.
-    pub(in crate::node) async fn unblock_requested(&self) -> UnblockReason {
+    pub(crate) async fn unblock_requested(&self) -> UnblockReason {
         loop {
             let ending = self.ring.lock().ending;
             match ending {
@@ -271,7 +271,7 @@ impl ReplyQueue {
 
     /// Queues a push, unless more than `size_max` bytes would be unread. Returns whether the
     /// connection should be woken, like [`ReplyQueue::fill`].
-    pub(in crate::node) fn enqueue_push<'b>(
+    pub(crate) fn enqueue_push<'b>(
         &self,
         encoded_in: impl FnOnce(Protocol) -> &'b Bytes,
         size_max: usize,
@@ -329,22 +329,22 @@ impl ReplyQueue {
     }
 
     /// Sets the client whose replies these are.
-    pub(crate) fn set_client(&self, client: Weak<dyn ClientDescription>) {
+    pub fn set_client(&self, client: Weak<dyn ClientDescription>) {
         self.client.get_or_init(|| client);
     }
 
     /// That client, unless its connection has ended.
-    pub(in crate::node) fn client(&self) -> Option<Arc<dyn ClientDescription>> {
+    pub(crate) fn client(&self) -> Option<Arc<dyn ClientDescription>> {
         self.client.get()?.upgrade()
     }
 
     /// Sets where slow commands go at once, so that SLOWLOG has them in the order of their reports.
-    pub(crate) fn set_slow_sink(&self, sink: Box<dyn SlowCommandSink>) {
+    pub fn set_slow_sink(&self, sink: Box<dyn SlowCommandSink>) {
         self.slow_sink.get_or_init(|| sink);
     }
 
     /// Records a slow command that the session could not time itself.
-    pub(in crate::node) fn record_slow(&self, slow: SlowCommand) {
+    pub(crate) fn record_slow(&self, slow: SlowCommand) {
         match self.slow_sink.get() {
             Some(sink) if !self.is_blocked() => sink.record(slow),
             _ => self.hold_slow(slow),
@@ -352,7 +352,7 @@ impl ReplyQueue {
     }
 
     /// Keeps a slow command until the session takes it, which is after a wait has ended.
-    pub(crate) fn hold_slow(&self, slow: SlowCommand) {
+    pub fn hold_slow(&self, slow: SlowCommand) {
         self.ring.lock().slow.push(slow);
         self.has_slow.store(true, Ordering::Release);
     }
@@ -366,7 +366,7 @@ impl ReplyQueue {
     }
 
     /// Records a barrier that `peer` must acknowledge before the next replies are written.
-    pub(in crate::node) fn add_barrier(&self, peer: MemberIndex, barrier: u64) {
+    pub(crate) fn add_barrier(&self, peer: MemberIndex, barrier: u64) {
         let mut ring = self.ring.lock();
         ring.barriers.push((peer, barrier));
         self.has_barriers.store(true, Ordering::Release);
@@ -400,7 +400,7 @@ impl ReplyQueue {
 
 /// Replies that are delivered at the end of a batch, once what they report is in the WAL.
 #[derive(Debug, Default)]
-pub(in crate::node) struct BatchReplies {
+pub(crate) struct BatchReplies {
     single: Vec<BatchReply>,
     #[expect(clippy::vec_box, reason = "they arrive in boxes")]
     runs: Vec<Box<RunReplies>>,
@@ -417,7 +417,7 @@ struct BatchReply {
 
 impl BatchReplies {
     /// The error replies among them.
-    pub(in crate::node) fn errors(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn errors(&self) -> impl Iterator<Item = &[u8]> {
         let all = self.single.iter().map(|one| &one.reply).chain(&self.failures);
         all.map(|reply| &reply[..]).filter(|reply| reply.first() == Some(&b'-'))
     }
@@ -445,7 +445,7 @@ impl BatchReplies {
     }
 
     /// Fills the positions, and wakes each connection whose front has become ready.
-    pub(in crate::node) fn deliver(&mut self) {
+    pub(crate) fn deliver(&mut self) {
         while let Some(run) = self.runs.pop() {
             self.fill(run.queue, run.position, ReplyBytes::from_vec(run.bytes));
         }
@@ -462,7 +462,7 @@ impl BatchReplies {
     }
 
     /// Delivers `instead` in place of every reply.
-    pub(in crate::node) fn abandon(&mut self, instead: &[u8]) {
+    pub(crate) fn abandon(&mut self, instead: &[u8]) {
         self.single.iter_mut().for_each(|one| one.reply = ReplyBytes::from_slice(instead));
         self.runs.iter_mut().for_each(|run| run.fail(instead));
         self.deliver();
@@ -471,7 +471,7 @@ impl BatchReplies {
 
 #[cfg(test)]
 mod tests {
-    use crate::node::common::slab::SlabKey;
+    use crate::common::slab::SlabKey;
 
     use super::*;
 

@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::runtime::lock::Mutex;
+use kvorum_runtime::lock::Mutex;
 
 use super::reply_queue::ReplyQueue;
 
 /// Enough for a few short replies.
 const SIZE_INITIAL: usize = 128;
 
-/// The concatenated replies of a [run](crate::node::request::run).
+/// The concatenated replies of a [run](crate::request::run).
 #[derive(Debug)]
-pub(in crate::node) struct RunReplies {
+pub(crate) struct RunReplies {
     pub(super) queue: Arc<ReplyQueue>,
-    pub(in crate::node) position: u64,
+    pub(crate) position: u64,
     pub(super) bytes: Vec<u8>,
     /// The replies that need the confirmation. Others, such as `+QUEUED`, only keep their order.
     unconfirmed: SmallVec<[Range<usize>; 16]>,
@@ -25,12 +25,12 @@ pub(in crate::node) struct RunReplies {
 
 impl RunReplies {
     /// Reserves the next position in `queue`.
-    pub(in crate::node) fn new(queue: &Arc<ReplyQueue>) -> Box<RunReplies> {
+    pub(crate) fn new(queue: &Arc<ReplyQueue>) -> Box<RunReplies> {
         let (bytes, unconfirmed) = (Vec::with_capacity(SIZE_INITIAL), SmallVec::new());
         Box::new(RunReplies { queue: queue.clone(), position: queue.reserve(), bytes, unconfirmed })
     }
 
-    pub(in crate::node) fn push(&mut self, reply: &[u8], needs_confirmation: bool) {
+    pub(crate) fn push(&mut self, reply: &[u8], needs_confirmation: bool) {
         if needs_confirmation {
             self.unconfirmed.push(self.bytes.len()..self.bytes.len() + reply.len());
         }
@@ -38,7 +38,7 @@ impl RunReplies {
     }
 
     /// How many replies need the confirmation.
-    pub(in crate::node) fn unconfirmed_count(&self) -> usize {
+    pub(crate) fn unconfirmed_count(&self) -> usize {
         self.unconfirmed.len()
     }
 
@@ -60,28 +60,28 @@ impl RunReplies {
 
 /// Those of a run's replies that one shard confirms. The last part to end delivers all replies.
 #[derive(Debug)]
-pub(in crate::node) struct RunPart {
+pub(crate) struct RunPart {
     replies: Arc<Mutex<Box<RunReplies>>>,
-    pub(in crate::node) position: u64,
+    pub(crate) position: u64,
     /// The indexes of its own among the unconfirmed replies, in ascending order.
     indexes: SmallVec<[usize; 16]>,
 }
 
 impl RunPart {
     /// The first part of a run. Reserves the next position in `queue`.
-    pub(in crate::node) fn new(queue: &Arc<ReplyQueue>) -> Box<RunPart> {
+    pub(crate) fn new(queue: &Arc<ReplyQueue>) -> Box<RunPart> {
         let replies = RunReplies::new(queue);
         let (position, replies) = (replies.position, Arc::new(Mutex::new(replies)));
         Box::new(RunPart { replies, position, indexes: SmallVec::new() })
     }
 
     /// Another part of the same run.
-    pub(in crate::node) fn fork(&self) -> Box<RunPart> {
+    pub(crate) fn fork(&self) -> Box<RunPart> {
         let (replies, position) = (self.replies.clone(), self.position);
         Box::new(RunPart { replies, position, indexes: SmallVec::new() })
     }
 
-    pub(in crate::node) fn push(&mut self, reply: &[u8], needs_confirmation: bool) {
+    pub(crate) fn push(&mut self, reply: &[u8], needs_confirmation: bool) {
         let mut replies = self.replies.lock();
         if needs_confirmation {
             self.indexes.push(replies.unconfirmed_count());

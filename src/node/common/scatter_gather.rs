@@ -4,23 +4,23 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
-use crate::command::args::blocking::is_null_reply;
-use crate::command::spec::ReplyMerge;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::lock::Mutex;
+use kvorum_command::args::blocking::is_null_reply;
+use kvorum_command::spec::ReplyMerge;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::lock::Mutex;
 
 use super::batch::ReplyTo;
 use super::column_merge::ColumnMerge;
 use super::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes};
 
 /// The reply to a write that has failed for only some of its keys.
-pub(in crate::node) const PARTLY_WRITTEN_REPLY: &[u8] =
+pub(crate) const PARTLY_WRITTEN_REPLY: &[u8] =
     b"-UNCERTAIN a part of the keys failed, the others may have been written\r\n";
 
 /// How the parts' replies are merged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum MergeRule {
+pub(crate) enum MergeRule {
     /// As the command's spec says.
     Merge(ReplyMerge),
     /// The parts are arrays whose elements become one array (KEYS).
@@ -38,15 +38,15 @@ pub(in crate::node) enum MergeRule {
 }
 
 /// The replies received so far, and the destination of the merged reply.
-pub(in crate::node) struct ScatterGather {
+pub(crate) struct ScatterGather {
     rule: MergeRule,
-    pub(in crate::node) protocol: Protocol,
+    pub(crate) protocol: Protocol,
     writes: bool,
     state: Mutex<GatherState>,
 }
 
 struct GatherState {
-    pub(in crate::node) reply_to: Option<ReplyTo>,
+    pub(crate) reply_to: Option<ReplyTo>,
     parts: Vec<Option<(FwdStatus, ReplyBytes)>>,
     missing: usize,
 }
@@ -58,7 +58,7 @@ impl fmt::Debug for ScatterGather {
 }
 
 impl ScatterGather {
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         rule: MergeRule,
         protocol: Protocol,
         writes: bool,
@@ -98,7 +98,7 @@ impl ScatterGather {
     }
 
     /// Merges a complete set of parts. The status says whether anything was done.
-    pub(in crate::node) fn merge_parts<'a>(
+    pub(crate) fn merge_parts<'a>(
         rule: MergeRule,
         protocol: Protocol,
         writes: bool,
@@ -170,7 +170,7 @@ pub(super) fn merge<'a>(
 }
 
 /// Parses the number after a reply's first byte, which our own encoder wrote.
-pub(in crate::node) fn integer(part: &[u8]) -> i64 {
+pub(crate) fn integer(part: &[u8]) -> i64 {
     let digits = part.get(1..).unwrap_or_default().split(|&byte| byte == b'\r').next();
     digits
         .and_then(|digits| std::str::from_utf8(digits).ok())
@@ -179,7 +179,7 @@ pub(in crate::node) fn integer(part: &[u8]) -> i64 {
 }
 
 /// The contents of a bulk string; `None` for any other reply.
-pub(in crate::node) fn bulk(part: &[u8]) -> Option<&[u8]> {
+pub(crate) fn bulk(part: &[u8]) -> Option<&[u8]> {
     let (len, rest) = array(part);
     rest.get(..len).filter(|_| part.starts_with(b"$") && !is_null_reply(part))
 }

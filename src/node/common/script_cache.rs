@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::base::hash::IdentityHasher;
-use crate::command::spec::handler::AtomicCommand;
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::script::source::{ScriptSha, ScriptSource};
-use crate::value::number::parse_strict_integer;
+use kvorum_base::hash::IdentityHasher;
+use kvorum_command::spec::handler::AtomicCommand;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_script::source::{ScriptSha, ScriptSource};
+use kvorum_value::number::parse_strict_integer;
 
 use super::function_cache::{FunctionCache, LibraryVersion};
 use super::reply_queue::{ReplyBytes, ReplyQueue};
@@ -79,7 +79,7 @@ type ScriptKey = SmallVec<[u8; 56]>;
 
 /// Whether a script's run was short or long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum ScriptDuration {
+pub(crate) enum ScriptDuration {
     /// It did not hold up other requests.
     Short,
     /// It may run indefinitely next time.
@@ -133,7 +133,7 @@ impl ScriptCache {
     }
 
     /// Whether the script of this request has run before, and never for long.
-    pub(in crate::node) fn is_short(&self, what: AtomicCommand, args: &[&[u8]]) -> bool {
+    pub(crate) fn is_short(&self, what: AtomicCommand, args: &[&[u8]]) -> bool {
         let count = args.get(1).and_then(|count| parse_strict_integer(count));
         let position = 2 + count.and_then(|count| usize::try_from(count).ok()).unwrap_or_default();
         let Some([digest, _, name, ..]) = args.get(position..) else { return true };
@@ -143,7 +143,7 @@ impl ScriptCache {
     }
 
     /// Records how long a script has run.
-    pub(in crate::node) fn record_duration(
+    pub(crate) fn record_duration(
         &self,
         digest: &[u8],
         function: Option<&[u8]>,
@@ -184,7 +184,7 @@ impl ScriptCache {
 
 /// A request to peers that a client's reply is waiting for.
 #[derive(Debug)]
-pub(in crate::node) struct PeerLookup {
+pub(crate) struct PeerLookup {
     target: LookupTarget,
     /// The number of outstanding answers.
     remaining: AtomicUsize,
@@ -214,7 +214,7 @@ impl PeerReplies {
 }
 
 impl PeerLookup {
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         scripts: &Arc<ScriptCache>,
         peer_count: usize,
         replies: Arc<ReplyQueue>,
@@ -228,7 +228,7 @@ impl PeerLookup {
         }
     }
 
-    pub(in crate::node) fn collecting(
+    pub(crate) fn collecting(
         collected: Arc<PeerReplies>,
         peer_count: usize,
         replies: Arc<ReplyQueue>,
@@ -242,7 +242,7 @@ impl PeerLookup {
         }
     }
 
-    pub(in crate::node) fn libraries(
+    pub(crate) fn libraries(
         cache: Arc<FunctionCache>,
         version: LibraryVersion,
         replies: Arc<ReplyQueue>,

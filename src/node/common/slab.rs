@@ -6,16 +6,16 @@ const GENERATION_MASK: u32 = u32::MAX >> 1;
 
 /// A slot index and its generation. A reply that arrives too late finds no entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(in crate::node) struct SlabKey(u64);
+pub(crate) struct SlabKey(u64);
 
 impl SlabKey {
     /// The key as sent to peers.
-    pub(in crate::node) const fn number(self) -> u64 {
+    pub(crate) const fn number(self) -> u64 {
         self.0
     }
 
     /// The key for a number that a peer returned. Any number is valid.
-    pub(in crate::node) const fn of(number: u64) -> SlabKey {
+    pub(crate) const fn of(number: u64) -> SlabKey {
         SlabKey(number)
     }
 
@@ -30,7 +30,7 @@ impl SlabKey {
 
 /// A table of reusable slots.
 #[derive(Debug)]
-pub(in crate::node) struct Slab<T> {
+pub(crate) struct Slab<T> {
     slots: Vec<(u32, Option<T>)>,
     free: Vec<u32>,
 }
@@ -42,7 +42,7 @@ impl<T> Default for Slab<T> {
 }
 
 impl<T> Slab<T> {
-    pub(in crate::node) fn insert(&mut self, value: T) -> SlabKey {
+    pub(crate) fn insert(&mut self, value: T) -> SlabKey {
         let index = self.free.pop().unwrap_or_else(|| {
             // Random, because a peer may still answer a request of this node's previous process.
             self.slots.push((fastrand::u32(..) & GENERATION_MASK, None));
@@ -53,12 +53,12 @@ impl<T> Slab<T> {
         SlabKey(u64::from(slot.0) << 32 | u64::from(index))
     }
 
-    pub(in crate::node) fn find(&mut self, key: SlabKey) -> Option<&mut T> {
+    pub(crate) fn find(&mut self, key: SlabKey) -> Option<&mut T> {
         let (generation, value) = self.slots.get_mut(key.index())?;
         if *generation == key.generation() { value.as_mut() } else { None }
     }
 
-    pub(in crate::node) fn remove(&mut self, key: SlabKey) -> Option<T> {
+    pub(crate) fn remove(&mut self, key: SlabKey) -> Option<T> {
         self.find(key)?;
         let (generation, value) = &mut self.slots[key.index()];
         *generation = generation.wrapping_add(1) & GENERATION_MASK;
@@ -67,22 +67,19 @@ impl<T> Slab<T> {
     }
 
     /// Replaces an entry with `make` applied to it.
-    pub(in crate::node) fn replace_with(&mut self, key: SlabKey, make: impl FnOnce(T) -> T) {
+    pub(crate) fn replace_with(&mut self, key: SlabKey, make: impl FnOnce(T) -> T) {
         if self.find(key).is_some() {
             let slot = &mut self.slots[key.index()].1;
             *slot = slot.take().map(make);
         }
     }
 
-    pub(in crate::node) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.free.len() == self.slots.len()
     }
 
     /// The keys of the entries that match `predicate`.
-    pub(in crate::node) fn keys_where(
-        &self,
-        mut predicate: impl FnMut(&T) -> bool,
-    ) -> Vec<SlabKey> {
+    pub(crate) fn keys_where(&self, mut predicate: impl FnMut(&T) -> bool) -> Vec<SlabKey> {
         let live = self.slots.iter().enumerate().filter_map(|(index, (generation, value))| {
             value.as_ref().map(|value| (index, *generation, value))
         });

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::hash::Digest;
-use crate::runtime::lock::Mutex;
+use kvorum_base::hash::Digest;
+use kvorum_runtime::lock::Mutex;
 
 use super::reply_queue::ReplyBytes;
 
@@ -45,7 +45,7 @@ impl WatchedKeys {
 
     /// Stores the coordinator's reply for the keys from index `from` on, and returns the reply for
     /// the client.
-    pub(in crate::node) fn on_digests(&self, from: usize, reply: &[u8]) -> ReplyBytes {
+    pub(crate) fn on_digests(&self, from: usize, reply: &[u8]) -> ReplyBytes {
         let body = reply.split(|&byte| byte == b'\n').next().map_or(0, |line| line.len() + 1);
         let WatchState { indexes, entries } = &mut *self.0.lock();
         let Some(digests) = reply.get(body..).filter(|_| reply.first() == Some(&b'$')) else {

@@ -9,24 +9,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::time::UnixMs;
-use crate::storage::compaction::snapshot::snapshot_group_log;
-use crate::storage::load::recover;
-use crate::storage::node_state::LastShutdown;
+use kvorum_base::time::UnixMs;
+use kvorum_storage::compaction::snapshot::snapshot_group_log;
+use kvorum_storage::load::recover;
+use kvorum_storage::node_state::LastShutdown;
 
 use super::Engine;
 use super::maintenance::resident_bytes;
 
 impl Engine {
     /// Adds the engine of a group, before it is loaded.
-    pub(in crate::node) fn attach(&self, group: &Arc<Engine>) {
+    pub(crate) fn attach(&self, group: &Arc<Engine>) {
         group.set_maxmemory(self.budget.load(Ordering::Relaxed));
         group.set_data_limits(self.data_limits().disk, self.eviction_policy());
         self.attached.write().push(group.clone());
         self.share_memory(resident_bytes());
     }
 
-    pub(in crate::node) fn detach(&self, group: &Arc<Engine>) {
+    pub(crate) fn detach(&self, group: &Arc<Engine>) {
         self.attached.write().retain(|other| !Arc::ptr_eq(other, group));
         self.share_memory(resident_bytes());
     }
@@ -38,17 +38,17 @@ impl Engine {
 
     /// Whether the engine of a group is still in use. It is detached before its WAL is changed for a
     /// reload.
-    pub(in crate::node) fn is_attached(&self, group: &Arc<Engine>) -> bool {
+    pub(crate) fn is_attached(&self, group: &Arc<Engine>) -> bool {
         self.attached.read().iter().any(|other| Arc::ptr_eq(other, group))
     }
 
     /// Has compaction look at the WAL of this group.
-    pub(in crate::node) fn wake_compaction(&self) {
+    pub(crate) fn wake_compaction(&self) {
         self.maintenance.compaction().wake_if_idle();
     }
 
     /// Writes the WAL of this group to the new directory `into`. Blocks on the disk.
-    pub(in crate::node) fn snapshot_group(&self, into: &Path) -> io::Result<()> {
+    pub(crate) fn snapshot_group(&self, into: &Path) -> io::Result<()> {
         let log = self.log.as_ref().expect("a group has a WAL");
         snapshot_group_log(log, self.maintenance.compaction(), into)
     }
@@ -82,7 +82,7 @@ impl Engine {
     ///
     /// # Errors
     /// The disk failed, or the WAL is corrupt (`InvalidData`).
-    pub(in crate::node) fn load_group(
+    pub(crate) fn load_group(
         &self,
         last_shutdown: LastShutdown,
         accepts_damage: bool,

@@ -2,16 +2,16 @@
 //! WAL.
 
 use bytes::BytesMut;
-use tracing::error;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::command::spec::flags::Flag;
-use crate::node::common::batch::{ADDED_SIZE_MAX, Batch};
-use crate::node::common::{ColdKeys, Request, keys_of};
-use crate::runtime::task::block_in_place;
-use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
-use crate::storage::store::lock_wait::pause_for_locks;
+use crate::common::batch::{ADDED_SIZE_MAX, Batch};
+use crate::common::{ColdKeys, Request, keys_of};
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::flags::Flag;
+use kvorum_runtime::error;
+use kvorum_runtime::task::block_in_place;
+use kvorum_storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
+use kvorum_storage::store::lock_wait::pause_for_locks;
 
 use super::Engine;
 
@@ -23,7 +23,7 @@ impl Engine {
     /// Records that everything written or read in `vnode` so far must be committed to the WAL
     /// before the batch is sent.
     #[inline(always)]
-    pub(in crate::node) fn require_commit(&self, batch: &mut Batch, vnode: VnodeId) {
+    pub(crate) fn require_commit(&self, batch: &mut Batch, vnode: VnodeId) {
         // The output of a group's commands waits for consensus instead.
         if let Some(log) = self.log.as_ref().filter(|_| batch.holding.is_none()) {
             log.extend_commit(vnode, &mut batch.commit);
@@ -31,22 +31,17 @@ impl Engine {
     }
 
     /// Whether the batch can be sent without waiting for the WAL.
-    pub(in crate::node) fn is_committed(&self, batch: &Batch) -> bool {
+    pub(crate) fn is_committed(&self, batch: &Batch) -> bool {
         self.log.as_ref().is_none_or(|log| log.is_committed(&batch.commit))
     }
 
     /// Whether the WAL's buffers hold as much for the batch as makes it [full](Batch::is_full).
-    pub(crate) fn has_buffered_much(&self, batch: &Batch) -> bool {
+    pub fn has_buffered_much(&self, batch: &Batch) -> bool {
         self.log.as_ref().is_some_and(|log| log.has_unwritten(&batch.commit, ADDED_SIZE_MAX as u32))
     }
 
     /// Whether a request would grow a value that is already too large for this node's memory.
-    pub(in crate::node) fn is_too_large(
-        &self,
-        request: &Request<'_>,
-        vnode: VnodeId,
-        now: UnixMs,
-    ) -> bool {
+    pub(crate) fn is_too_large(&self, request: &Request<'_>, vnode: VnodeId, now: UnixMs) -> bool {
         self.has_memory_limit()
             && request.spec.flags.has(Flag::Denyoom)
             && !self
@@ -55,7 +50,7 @@ impl Engine {
     }
 
     /// Whether `predicate` is true for any vnode that a request routed to `vnode` touches.
-    pub(in crate::node) fn any_vnode(
+    pub(crate) fn any_vnode(
         &self,
         request: &Request<'_>,
         vnode: VnodeId,
@@ -69,7 +64,7 @@ impl Engine {
 
     /// The keys of a request routed to `vnode`, each with its own vnode: a transaction may span
     /// several.
-    pub(in crate::node) fn keys_with_vnodes<'a>(
+    pub(crate) fn keys_with_vnodes<'a>(
         &self,
         request: &Request<'a>,
         vnode: VnodeId,
@@ -81,7 +76,7 @@ impl Engine {
 
     /// Runs `act` until it meets no cold key, loading values from the page cache. Returns `Err`
     /// with the keys that need a disk read.
-    pub(in crate::node) fn run_loading_cached<T>(
+    pub(crate) fn run_loading_cached<T>(
         &self,
         batch: &mut Batch,
         mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
@@ -109,7 +104,7 @@ impl Engine {
 
     /// Runs `act` until it meets no cold key, blocking on the disk if needed. For rare work that
     /// cannot be parked: peer RPCs and merges of concurrent writes.
-    pub(in crate::node) fn run_loading_blocking<T>(
+    pub(crate) fn run_loading_blocking<T>(
         &self,
         batch: &mut Batch,
         mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
@@ -124,7 +119,7 @@ impl Engine {
 
     /// The same, but returns `None` if `act` finds its keys locked for long.
     #[inline]
-    pub(in crate::node) fn run_loading_unless_locked<T>(
+    pub(crate) fn run_loading_unless_locked<T>(
         &self,
         batch: &mut Batch,
         mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
@@ -141,7 +136,7 @@ impl Engine {
     }
 
     /// The given keys whose values are on disk only, except those that a busy script holds.
-    pub(in crate::node) fn cold_among<'k>(
+    pub(crate) fn cold_among<'k>(
         &self,
         homes: impl Iterator<Item = (VnodeId, &'k [u8])>,
         now: UnixMs,
@@ -153,7 +148,7 @@ impl Engine {
     }
 
     /// The bytes of a write's arguments, and of the cold values that it may load and replicate.
-    pub(in crate::node) fn write_size(&self, request: &Request<'_>, vnode: VnodeId) -> usize {
+    pub(crate) fn write_size(&self, request: &Request<'_>, vnode: VnodeId) -> usize {
         let cold_size = |(vnode, key)| {
             self.store.read_unless_busy(vnode, UnixMs(0), || None, |keys| keys.cold_size(key))
         };
@@ -161,11 +156,7 @@ impl Engine {
         request.size() + keys.into_iter().flatten().filter_map(cold_size).sum::<usize>()
     }
 
-    pub(in crate::node) fn load_blocking(
-        &self,
-        batch: &Batch,
-        cold: &ColdKeys,
-    ) -> std::io::Result<()> {
+    pub(crate) fn load_blocking(&self, batch: &Batch, cold: &ColdKeys) -> std::io::Result<()> {
         for key in cold {
             self.metrics.cold_reads_waited.bump();
             let vnode = self.store.vnode_of(key);
@@ -181,7 +172,7 @@ impl Engine {
     }
 
     /// Appends the full record of `key` to `out`. Returns `false` if this node has no entry for it.
-    pub(in crate::node) fn encode_record(
+    pub(crate) fn encode_record(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::anti_entropy::recovery::LossExtent;
-use crate::base::id::VnodeId;
-use crate::base::time::Hlc;
+use kvorum_anti_entropy::recovery::LossExtent;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::Hlc;
 
 use super::Engine;
 
@@ -24,50 +24,50 @@ pub struct DataLoss {
 }
 
 impl DataLoss {
-    pub(in crate::node) fn everything() -> DataLoss {
+    pub(crate) fn everything() -> DataLoss {
         DataLoss { lost: Some(LossExtent::Anything), ..DataLoss::default() }
     }
 
     /// The loss of the latest writes, such as those that this node did not store.
-    pub(in crate::node) fn tail() -> DataLoss {
+    pub(crate) fn tail() -> DataLoss {
         DataLoss { lost: Some(LossExtent::Tail), ..DataLoss::default() }
     }
 
-    pub(in crate::node) fn is_none(&self) -> bool {
+    pub(crate) fn is_none(&self) -> bool {
         self.lost.is_none() && self.damaged.is_empty()
     }
 
     /// What `vnode` may have lost.
-    pub(in crate::node) fn of(&self, vnode: VnodeId) -> Option<LossExtent> {
+    pub(crate) fn of(&self, vnode: VnodeId) -> Option<LossExtent> {
         if self.damaged.contains(&vnode) { Some(LossExtent::Anything) } else { self.lost }
     }
 }
 
 /// The vnodes that are not served because they lost records that no replica can restore.
 #[derive(Debug)]
-pub(in crate::node) struct DamagedVnodes {
+pub(crate) struct DamagedVnodes {
     any: AtomicBool,
     vnodes: Box<[AtomicBool]>,
 }
 
 impl DamagedVnodes {
-    pub(in crate::node) fn new(vnodes: u16) -> DamagedVnodes {
+    pub(crate) fn new(vnodes: u16) -> DamagedVnodes {
         let vnodes = (0..vnodes).map(|_| AtomicBool::new(false)).collect();
         DamagedVnodes { any: AtomicBool::new(false), vnodes }
     }
 
-    pub(in crate::node) fn add(&self, vnode: VnodeId) {
+    pub(crate) fn add(&self, vnode: VnodeId) {
         self.vnodes[vnode.index()].store(true, Ordering::Release);
         self.any.store(true, Ordering::Release);
     }
 
     /// Whether any vnode is not served.
-    pub(in crate::node) fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.any.load(Ordering::Acquire)
     }
 
     /// Whether `vnode` is not served.
-    pub(in crate::node) fn contains(&self, vnode: VnodeId) -> bool {
+    pub(crate) fn contains(&self, vnode: VnodeId) -> bool {
         self.any() && self.vnodes[vnode.index()].load(Ordering::Acquire)
     }
 
@@ -78,12 +78,12 @@ impl DamagedVnodes {
 
 impl Engine {
     /// The number of vnodes that are not served because their WAL lost records.
-    pub fn vnodes_damaged(&self) -> usize {
+    pub(crate) fn vnodes_damaged(&self) -> usize {
         self.damaged.count()
     }
 
     /// Whether replicated writes are currently not stored.
-    pub(in crate::node) fn is_ignoring_changes(&self) -> bool {
+    pub(crate) fn is_ignoring_changes(&self) -> bool {
         self.is_ignoring_changes.load(Ordering::Acquire)
     }
 }

@@ -1,4 +1,4 @@
-//! Active defragmentation: decides when a [pass](crate::storage::store::defrag) is worth its cost,
+//! Active defragmentation: decides when a [pass](kvorum_storage::store::defrag) is worth its cost,
 //! and runs it on a thread of its own, within a share of one core.
 //!
 //! ```text
@@ -9,14 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tracing::warn;
-
-use crate::runtime::lock::Mutex;
-use crate::runtime::thread::{self, Thread};
-use crate::runtime::time::Instant;
-use crate::storage::allocator::{HeapStats, SlabAdvisor, set_eager_purging};
-use crate::storage::store::Store;
-use crate::storage::store::defrag::DefragPass;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::thread::{self, Thread};
+use kvorum_runtime::time::Instant;
+use kvorum_runtime::warn;
+use kvorum_storage::allocator::{HeapStats, SlabAdvisor, set_eager_purging};
+use kvorum_storage::store::Store;
+use kvorum_storage::store::defrag::DefragPass;
 
 use super::Engine;
 use super::maintenance::resident_bytes;

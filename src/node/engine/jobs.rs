@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::base::time::UnixMs;
-use crate::node::common::clock::now;
-use crate::runtime::lock::Mutex;
+use crate::common::clock::now;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
 
 /// Statistics of one kind of job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -23,15 +23,15 @@ pub struct JobStats {
 
 /// One kind of job.
 #[derive(Debug, Default)]
-pub(in crate::node) struct BackgroundJob(Mutex<JobStats>);
+pub(crate) struct BackgroundJob(Mutex<JobStats>);
 
 impl BackgroundJob {
-    pub(in crate::node) fn stats(&self) -> JobStats {
+    pub(crate) fn stats(&self) -> JobStats {
         *self.0.lock()
     }
 
     /// Starts a run, unless one is in progress.
-    pub(in crate::node) fn begin(self: &Arc<BackgroundJob>, now: UnixMs) -> Option<JobGuard> {
+    pub(crate) fn begin(self: &Arc<BackgroundJob>, now: UnixMs) -> Option<JobGuard> {
         let mut stats = self.0.lock();
         if stats.running_since.is_some() {
             return None;
@@ -43,13 +43,13 @@ impl BackgroundJob {
 
 /// A running job. Dropping the guard finishes it.
 #[derive(Debug)]
-pub(in crate::node) struct JobGuard {
+pub(crate) struct JobGuard {
     job: Arc<BackgroundJob>,
     is_ok: bool,
 }
 
 impl JobGuard {
-    pub(in crate::node) fn end(mut self, is_ok: bool) {
+    pub(crate) fn end(mut self, is_ok: bool) {
         self.is_ok = is_ok;
     }
 }

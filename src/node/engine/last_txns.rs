@@ -1,10 +1,9 @@
 //! The last transactions in the WAL, which the other replicas may not have yet.
 
-use tracing::warn;
-
-use crate::storage::log::tail::{TailCursor, TxnEnd};
-use crate::value::record::{decode_key, encode_txn};
-use crate::value::state_part::StatePart;
+use kvorum_runtime::warn;
+use kvorum_storage::log::tail::{TailCursor, TxnEnd};
+use kvorum_value::record::{decode_key, encode_txn};
+use kvorum_value::state_part::StatePart;
 
 use super::Engine;
 
@@ -13,9 +12,9 @@ const TAIL_SIZE: u64 = 8 << 20;
 
 /// The last transactions of several keys between two cursors, each as one record.
 #[derive(Debug)]
-pub(in crate::node) struct LastTxns {
-    pub(in crate::node) from: TailCursor,
-    pub(in crate::node) upto: TailCursor,
+pub(crate) struct LastTxns {
+    pub(crate) from: TailCursor,
+    pub(crate) upto: TailCursor,
     txns: Vec<(TxnEnd, Vec<u8>)>,
     /// Where earlier transactions may end, which were not read; `None` if the read has failed.
     omitted: Option<Vec<TxnEnd>>,
@@ -23,12 +22,12 @@ pub(in crate::node) struct LastTxns {
 
 impl LastTxns {
     /// Those after `cursor`, oldest first.
-    pub(in crate::node) fn after(&self, cursor: &TailCursor) -> impl Iterator<Item = &Vec<u8>> {
+    pub(crate) fn after(&self, cursor: &TailCursor) -> impl Iterator<Item = &Vec<u8>> {
         self.txns.iter().filter(|(end, _)| !cursor.has_passed(*end)).map(|(_, txn)| txn)
     }
 
     /// For each lane that may have had more after `cursor`, the oldest one that `is_wanted`, if any.
-    pub(in crate::node) fn first_after_omitted(
+    pub(crate) fn first_after_omitted(
         &self,
         cursor: &TailCursor,
         is_wanted: impl Fn(&[u8]) -> bool,
@@ -44,12 +43,12 @@ impl LastTxns {
 
 impl Engine {
     /// Whether this process may have stored a transaction of several keys.
-    pub(in crate::node) fn has_stored_txns(&self) -> bool {
+    pub(crate) fn has_stored_txns(&self) -> bool {
         self.log.as_ref().is_none_or(|log| log.has_txns())
     }
 
     /// Reads the last transactions after `from`. Blocks on disk I/O.
-    pub(in crate::node) fn read_last_txns(&self, from: TailCursor) -> LastTxns {
+    pub(crate) fn read_last_txns(&self, from: TailCursor) -> LastTxns {
         let mut last =
             LastTxns { upto: from.clone(), from, txns: Vec::new(), omitted: Some(Vec::new()) };
         let Some(log) = &self.log else { return last };

@@ -12,23 +12,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tracing::{error, info, warn};
-
-use crate::anti_entropy::recovery::LossExtent;
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::node::common::clock;
-use crate::node::common::idle_gate::IDLE_INTERVAL;
-use crate::runtime::host;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::{block_in_place, yield_now};
-use crate::runtime::thread::{self, Thread};
-use crate::runtime::time::{Instant, sleep};
-use crate::storage::compaction::snapshot::replace_snapshot;
-use crate::storage::compaction::{CompactionHandle, Compactor, compaction_loop};
-use crate::storage::load::recover;
-use crate::storage::log::LogError;
+use crate::common::clock;
+use crate::common::idle_gate::IDLE_INTERVAL;
+use kvorum_anti_entropy::recovery::LossExtent;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::host;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::{block_in_place, yield_now};
+use kvorum_runtime::thread::{self, Thread};
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_runtime::{error, info, warn};
+use kvorum_storage::compaction::snapshot::replace_snapshot;
+use kvorum_storage::compaction::{CompactionHandle, Compactor, compaction_loop};
+use kvorum_storage::load::recover;
+use kvorum_storage::log::LogError;
 
 use super::Engine;
 use super::data_loss::DataLoss;
@@ -99,7 +98,7 @@ impl Maintenance {
 
 impl Engine {
     /// Frees the memory of flushed keys, forever, yielding to clients.
-    pub(in crate::node) async fn lazy_free_loop(&self) {
+    pub(crate) async fn lazy_free_loop(&self) {
         loop {
             sleep(FREE_EVERY).await;
             self.idle.wait().await;
@@ -113,7 +112,7 @@ impl Engine {
     }
 
     /// Compresses the patched strings and the chunks of sequences that have rested, forever.
-    pub(in crate::node) async fn compress_loop(&self) {
+    pub(crate) async fn compress_loop(&self) {
         loop {
             sleep(COMPRESS_EVERY).await;
             let groups = self.attached();
@@ -228,7 +227,7 @@ impl Engine {
 
     /// Reports the process's memory use to the stores and the defragmenter. Without a limit, it is
     /// measured only if that `is_due`.
-    pub(in crate::node) fn poll_memory(self: &Arc<Engine>, is_due: bool) {
+    pub(crate) fn poll_memory(self: &Arc<Engine>, is_due: bool) {
         self.update_peak();
         if !is_due && !self.has_memory_limit() {
             return;
@@ -245,7 +244,7 @@ impl Engine {
     }
 
     /// Updates the idle gate. `routes_version` and `has_work` tell of the rest of the node.
-    pub(in crate::node) fn poll_idle(&self, routes_version: u64, has_work: impl FnOnce() -> bool) {
+    pub(crate) fn poll_idle(&self, routes_version: u64, has_work: impl FnOnce() -> bool) {
         let Some(log) = &self.log else { return };
         let appended = (0..log.lanes()).map(|lane| log.appended(lane)).sum();
         self.idle.poll(Instant::now(), [appended, self.total_used(), routes_version], || {
@@ -258,7 +257,7 @@ impl Engine {
     }
 
     /// Starts defragmentation if it may gain anything, although earlier passes have not.
-    pub(crate) fn purge_memory(self: &Arc<Engine>) {
+    pub fn purge_memory(self: &Arc<Engine>) {
         if !self.is_loading() {
             self.defragmenter.reset();
             self.defragmenter.poll(self, resident_bytes());
@@ -266,7 +265,7 @@ impl Engine {
     }
 
     /// Brings the node's counters up to date with the engine's.
-    pub(in crate::node) fn update_maintenance_metrics(&self) {
+    pub(crate) fn update_maintenance_metrics(&self) {
         let Maintenance { compaction, reported, .. } = &self.maintenance;
         let status = compaction.status();
         self.metrics.log_segments_compacted.add(growth(&reported.segments, status.segments));
@@ -280,8 +279,8 @@ impl Engine {
 
     /// Whether the WAL is idle and less than half of it is live, so that it can be compacted
     /// without affecting clients. Returns `true` once per idle period. A WAL that is being written
-    /// may grow for a while: see [`compaction_policy`](crate::storage::log::compaction_policy).
-    pub(in crate::node) fn should_shrink_log(&self) -> bool {
+    /// may grow for a while: see `compaction_policy`.
+    pub(crate) fn should_shrink_log(&self) -> bool {
         let Some(log) = self.log.as_ref().filter(|_| !self.is_loading()) else { return false };
         let bytes = (0..log.lanes()).map(|lane| log.lane_bytes(lane)).sum();
         let mut idle = self.maintenance.idle.lock();
@@ -298,7 +297,7 @@ impl Engine {
     /// Hard-links the current WAL into `dir`, from which a node can start. An earlier snapshot
     /// there is replaced once the new one is complete, with what `add_groups` writes into it.
     /// Blocks on the disk.
-    pub(in crate::node) fn take_snapshot(
+    pub(crate) fn take_snapshot(
         &self,
         dir: &Path,
         add_groups: impl FnOnce(&Path) -> io::Result<()>,
@@ -315,7 +314,7 @@ impl Engine {
     }
 
     /// Compacts the whole WAL and blocks until that is done.
-    pub(in crate::node) fn rewrite_log(&self) -> io::Result<()> {
+    pub(crate) fn rewrite_log(&self) -> io::Result<()> {
         let Some(log) = &self.log else { return Ok(()) };
         if let Err(error) = log.roll() {
             // The disk may be full, which is all the more reason to compact the sealed segments.
@@ -349,7 +348,7 @@ const SCRUB_EVERY: Duration = Duration::from_millis(500);
 /// time.
 impl Engine {
     /// Scrubs the trees of the vnodes that `vnodes` returns, one at a time, forever.
-    pub(in crate::node) async fn scrub_trees_loop(&self, vnodes: impl Fn() -> Vec<VnodeId>) {
+    pub(crate) async fn scrub_trees_loop(&self, vnodes: impl Fn() -> Vec<VnodeId>) {
         loop {
             for vnode in vnodes() {
                 self.scrub_tree(vnode).await;

@@ -20,22 +20,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::{Actor, Boot, VnodeId};
-use crate::base::time::UnixMs;
-use crate::command::spec::flags::{CommandFlags, Flag};
-use crate::coordinator::data_limits::DataLimits;
-use crate::membership::usage::MemberUsage;
-use crate::metrics::counters::Metrics;
-use crate::node::common::clock::now;
-use crate::node::common::idle_gate::IdleGate;
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::time::Instant;
-use crate::storage::load::RecoveryProgress;
-use crate::storage::log::Log;
-use crate::storage::node_state::NodeState;
-use crate::storage::store::Store;
+use crate::common::clock::now;
+use crate::common::idle_gate::IdleGate;
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::{Actor, Boot, VnodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::flags::{CommandFlags, Flag};
+use kvorum_coordinator::data_limits::DataLimits;
+use kvorum_membership::usage::MemberUsage;
+use kvorum_metrics::counters::Metrics;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::time::Instant;
+use kvorum_storage::load::RecoveryProgress;
+use kvorum_storage::log::Log;
+use kvorum_storage::node_state::NodeState;
+use kvorum_storage::store::Store;
 
 use data_loss::DamagedVnodes;
 use defragmenter::Defragmenter;
@@ -342,7 +342,7 @@ impl Engine {
     }
 
     /// `maxmemory` and `maxdisk`.
-    pub fn data_limits(&self) -> DataLimits {
+    pub(crate) fn data_limits(&self) -> DataLimits {
         let [memory, disk] = [&self.budget, &self.maxdisk].map(|one| one.load(Ordering::Relaxed));
         DataLimits { memory, disk }
     }
@@ -376,7 +376,7 @@ impl Engine {
 
     /// Why a command with these flags cannot run now, if it cannot. Checked before every write;
     /// rejections are counted.
-    pub fn write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
+    pub(crate) fn write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
         let error = self.peek_write_error(flags, now)?;
         self.count_write_error(&error);
         Some(error)

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::config::memory_limit::memory_limit;
-use crate::coordinator::data_limits::disk_claim;
-use crate::membership::usage::{MemberUsage, ResourceUsage};
-use crate::runtime::time::Instant;
-use crate::storage::log::disk::{DiskSpace, local_disk};
+use kvorum_config::memory_limit::memory_limit;
+use kvorum_coordinator::data_limits::disk_claim;
+use kvorum_membership::usage::{MemberUsage, ResourceUsage};
+use kvorum_runtime::time::Instant;
+use kvorum_storage::log::disk::{DiskSpace, local_disk};
 
 use super::Engine;
 use super::maintenance::resident_bytes;
@@ -27,19 +27,19 @@ fn disk_usage(dir: &Path) -> ResourceUsage {
 
 impl Engine {
     /// The latest measurement of memory and disk usage.
-    pub(crate) fn usage(&self) -> MemberUsage {
+    pub fn usage(&self) -> MemberUsage {
         *self.usage.lock()
     }
 
     /// The bytes that count against `maxdisk`, in all stores.
-    pub fn disk_claim(&self) -> u64 {
+    pub(crate) fn disk_claim(&self) -> u64 {
         let groups = self.attached();
         let stores = groups.iter().map(|group| &group.store).chain([&self.store]);
         stores.map(|store| disk_claim(store.stored(|_| true), store.page_stats().0)).sum()
     }
 
     /// By how much the node's files may grow within `maxdisk`.
-    pub(in crate::node) fn spare_disk_bytes(&self) -> u64 {
+    pub(crate) fn spare_disk_bytes(&self) -> u64 {
         match self.data_limits().disk {
             0 => u64::MAX,
             limit => {
@@ -56,7 +56,7 @@ impl Engine {
     }
 
     /// Measures memory and disk usage. Call periodically.
-    pub(in crate::node) fn measure_usage(&self) {
+    pub(crate) fn measure_usage(&self) {
         let memory = match self.budget.load(Ordering::Relaxed) {
             0 => ResourceUsage { used: resident_bytes(), limit: self.recent_memory_limit() },
             limit => ResourceUsage { used: self.total_used(), limit },

@@ -11,20 +11,20 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tracing::{info, warn};
 
-use crate::base::id::NodeId;
-use crate::linear::lane::{LanePosition, StoredEntries};
-use crate::node::cluster::capabilities::Capability;
-use crate::raft::log::{LogId, LogIndex, Term};
-use crate::ring::topology::groups::GroupId;
-use crate::runtime::task::{Task, spawn, spawn_blocking};
-use crate::runtime::time::timeout;
-use crate::storage::log::Log;
-use crate::storage::log::disk::{DiskFile, FileMode, local_disk};
-use crate::storage::log::entries::SegmentPart;
-use crate::storage::log::position::pack_position;
-use crate::storage::log::segment::{lane_dir, segment_name};
+use crate::cluster::capabilities::Capability;
+use kvorum_base::id::NodeId;
+use kvorum_linear::lane::{LanePosition, StoredEntries};
+use kvorum_raft::log::{LogId, LogIndex, Term};
+use kvorum_ring::topology::groups::GroupId;
+use kvorum_runtime::task::{Task, spawn, spawn_blocking};
+use kvorum_runtime::time::timeout;
+use kvorum_runtime::{info, warn};
+use kvorum_storage::log::Log;
+use kvorum_storage::log::disk::{DiskFile, FileMode, local_disk};
+use kvorum_storage::log::entries::SegmentPart;
+use kvorum_storage::log::position::pack_position;
+use kvorum_storage::log::segment::{lane_dir, segment_name};
 
 use super::copy_message::{CopyChunk, CopyMessage, CopyOffset, FilePiece};
 use super::files::{GroupFiles, sync_dir};

@@ -9,9 +9,9 @@
 //! The first piece starts at the offset. The others are the next files, whole, so that a copy of
 //! small segments takes no more round trips than one of large ones.
 
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::raft::log::LogId;
-use crate::raft::message::{decode_log_id, put_log_id};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_raft::log::LogId;
+use kvorum_raft::message::{decode_log_id, put_log_id};
 
 /// A place in the copy that ends with `last`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,7 +82,7 @@ impl CopyMessage {
 
 #[cfg(test)]
 mod tests {
-    use crate::raft::log::{LogIndex, Term};
+    use kvorum_raft::log::{LogIndex, Term};
 
     use super::*;
 

@@ -1,4 +1,4 @@
-//! The task that drives one group's state machine ([`crate::linear::replica`]) on this node.
+//! The task that drives one group's state machine ([`kvorum_linear::replica`]) on this node.
 //!
 //! ```text
 //!  messages, held batches, fsyncs, time ─► replica ─► persist ─► send, write, fsync ─► replies
@@ -15,36 +15,36 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use tracing::{error, info};
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::linear::held::Ticket;
-use crate::linear::lane::{Keep, StoredEntries};
-use crate::linear::message::{GroupRpc, Message};
-use crate::linear::replica::{
+use crate::cluster::capabilities::Capability;
+use crate::common::batch::Batch;
+use crate::common::clock;
+use crate::common::held_output::HeldOutput;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_linear::held::Ticket;
+use kvorum_linear::lane::{Keep, StoredEntries};
+use kvorum_linear::message::{GroupRpc, Message};
+use kvorum_linear::replica::{
     Effect, Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState,
 };
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::batch::Batch;
-use crate::node::common::clock;
-use crate::node::common::held_output::HeldOutput;
-use crate::raft::log::Term;
-use crate::raft::state_machine::RaftTiming;
-use crate::runtime::host::cpu_wait_percent;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::{Task, consume_budget, spawn, spawn_blocking};
-use crate::runtime::time::{Instant, sleep, sleep_until};
-use crate::storage::log::disk::is_disk_full;
-use crate::storage::log::group_commit::yield_to_queue;
-use crate::storage::store::point_in_time::PointInTime;
-use crate::value::record::LARGE_RECORD_SIZE;
+use kvorum_raft::log::Term;
+use kvorum_raft::state_machine::RaftTiming;
+use kvorum_runtime::host::cpu_wait_percent;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::{Task, consume_budget, spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, sleep, sleep_until};
+use kvorum_runtime::{error, info};
+use kvorum_storage::log::disk::is_disk_full;
+use kvorum_storage::log::group_commit::yield_to_queue;
+use kvorum_storage::store::point_in_time::PointInTime;
+use kvorum_value::record::LARGE_RECORD_SIZE;
 
 use super::catch_up::{CopyOffer, LaneCopies, read_stored};
 use super::copy_message::CopyMessage;
 use super::link::{GroupChannel, GroupLinks, PartWriter, Urgency};
-use super::store::{GroupStore, StoreLoader};
+use super::store::{GroupLane, GroupStore, StoreLoader};
 use super::stored::PlacedSeal;
 use super::view::GroupView;
 
@@ -287,7 +287,7 @@ impl GroupDriver {
     ) -> T {
         input(
             &mut self.replica,
-            &mut Environment { now: now.0, wall: now.1, lane: &mut self.store },
+            &mut Environment { now: now.0, wall: now.1, lane: &mut GroupLane(self.store.as_mut()) },
         )
     }
 

@@ -18,16 +18,16 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::linear::replica::ReplicaState;
-use crate::node::common::clock;
-use crate::raft::log::Term;
-use crate::raft::state_machine::HardState;
-use crate::ring::topology::groups::GroupId;
-use crate::runtime::host;
-use crate::storage::log::disk::{if_exists, local_disk};
-use crate::storage::node_state::{GROUPS_DIR, replace};
+use crate::common::clock;
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_linear::replica::ReplicaState;
+use kvorum_raft::log::Term;
+use kvorum_raft::state_machine::HardState;
+use kvorum_ring::topology::groups::GroupId;
+use kvorum_runtime::host;
+use kvorum_storage::log::disk::{if_exists, local_disk};
+use kvorum_storage::node_state::{GROUPS_DIR, replace};
 
 const MAGIC: &[u8] = b"KVGROUP";
 const FORMAT: u16 = 1;
@@ -35,7 +35,7 @@ const SET_ASIDE: &str = "old-";
 
 /// The files of one group.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupFiles {
+pub struct GroupFiles {
     dir: PathBuf,
 }
 
@@ -85,7 +85,7 @@ impl GroupFiles {
     }
 
     /// The groups that have a directory.
-    pub(crate) fn list(data_dir: &Path) -> Vec<GroupId> {
+    pub fn list(data_dir: &Path) -> Vec<GroupId> {
         let names = local_disk().list(&data_dir.join(GROUPS_DIR)).unwrap_or_default();
         names.iter().filter_map(|name| name.parse().ok().map(GroupId)).collect()
     }

@@ -13,16 +13,16 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
-use crate::base::wire::{Cursor, WireWrite};
-use crate::node::cluster::Cluster;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::held_output::GroupClock;
-use crate::node::replication::Replication;
-use crate::peer::message::Message;
-use crate::ring::topology::groups::GroupId;
-use crate::runtime::lock::Mutex;
+use crate::cluster::Cluster;
+use crate::cluster::capabilities::Capability;
+use crate::common::held_output::GroupClock;
+use crate::replication::Replication;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_base::wire::{Cursor, WireWrite};
+use kvorum_peer::message::Message;
+use kvorum_ring::topology::groups::GroupId;
+use kvorum_runtime::lock::Mutex;
 
 /// Longer messages are sent in parts, since an entry may exceed the frame size.
 const PART_SIZE: usize = 4 << 20;

@@ -1,17 +1,17 @@
 //! The node's groups of level `linear`: starts a driver for each, and connects them to the links and
-//! to the topology. The rules are in [`crate::linear`], the request path in
+//! to the topology. The rules are in [`kvorum_linear`], the request path in
 //! [`super::request::group`].
 
 mod catch_up;
 mod copy_message;
 mod driver;
-pub(crate) mod files;
+pub mod files;
 mod link;
 mod snapshot;
 mod store;
 mod stored;
 mod upkeep;
-pub(crate) mod view;
+pub mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,18 +19,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tracing::{debug, warn};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::linear::message::Message;
-use crate::linear::replica::GroupRoute;
-use crate::meta::document::TopologyDocument;
-use crate::ring::topology::Topology;
-use crate::ring::topology::groups::GroupId;
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::task::{Task, TaskSet, spawn, spawn_blocking};
-use crate::runtime::time::{Instant, Ticker, sleep};
-use crate::storage::store::point_in_time::PointInTime;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_linear::message::Message;
+use kvorum_linear::replica::GroupRoute;
+use kvorum_meta::document::TopologyDocument;
+use kvorum_ring::topology::Topology;
+use kvorum_ring::topology::groups::GroupId;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::task::{Task, TaskSet, spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, Ticker, sleep};
+use kvorum_runtime::{debug, warn};
+use kvorum_storage::store::point_in_time::PointInTime;
 
 use super::cluster::keyspace_summary::KeyspaceSummary;
 use super::common::options::Options;
@@ -52,7 +52,7 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The groups on this node.
-pub(crate) struct LinearService {
+pub struct LinearService {
     executor: Arc<Executor>,
     options: Arc<Options>,
     links: Arc<GroupLinks>,
@@ -239,7 +239,7 @@ impl LinearService {
     // ---- operators ----
 
     /// The state of each group.
-    pub(crate) fn views(&self) -> Vec<GroupView> {
+    pub fn views(&self) -> Vec<GroupView> {
         self.drivers.read().values().map(|driver| driver.view.lock().clone()).collect()
     }
 
@@ -264,7 +264,7 @@ impl LinearService {
     ///
     /// # Errors
     /// The text of the error reply.
-    pub(crate) async fn transfer(&self, group: GroupId) -> Result<(), String> {
+    pub async fn transfer(&self, group: GroupId) -> Result<(), String> {
         let (driver, (answer, has_begun)) = (self.driver(group)?, oneshot::channel());
         driver.post(GroupEvent::Transfer(self.is_leaving.load(Ordering::Acquire), answer));
         let has_moved = |route| matches!(route, GroupRoute::Forward(_));
@@ -281,7 +281,7 @@ impl LinearService {
     ///
     /// # Errors
     /// The text of the error reply.
-    pub(crate) async fn recover(&self, group: GroupId) -> Result<NodeId, String> {
+    pub async fn recover(&self, group: GroupId) -> Result<NodeId, String> {
         let (driver, (answer, chosen)) = (self.driver(group)?, oneshot::channel());
         driver.post(GroupEvent::Recover(answer));
         let chosen = chosen.await.unwrap_or_else(|_| Err("this node is shutting down".to_owned()));

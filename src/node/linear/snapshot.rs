@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
 
 use super::files::GroupFiles;
 use super::store::StoreLoader;
@@ -16,7 +16,7 @@ const LOAD_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl LinearService {
     /// Writes each local replica into the unfinished snapshot `dir`. Blocks on the disk.
-    pub(in crate::node) fn add_to_snapshot(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn add_to_snapshot(&self, dir: &Path) -> io::Result<()> {
         self.all().iter().try_for_each(|driver| add_replica(&driver.loader, dir))
     }
 }

@@ -6,27 +6,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
-use tracing::{error, info, warn};
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::{Actor, Boot, NodeId};
-use crate::base::time::Hlc;
-use crate::linear::lane::{Keep, Lane, LanePosition, Seal, base_index};
-use crate::linear::replica::disk_space::DiskHealth;
-use crate::linear::replica::{Effect, LoadedLane};
-use crate::node::cluster::Cluster;
-use crate::node::common::held_output::CommandGate;
-use crate::node::common::options::Options;
-use crate::node::engine::Engine;
-use crate::node::request::Executor;
-use crate::node::request::group::LinearGroup;
-use crate::raft::config::RaftConfig;
-use crate::raft::log::Term;
-use crate::storage::load::remove_torn_tail;
-use crate::storage::log::disk::local_disk;
-use crate::storage::log::{self, Log, LogLayout};
-use crate::storage::node_state::LastShutdown;
-use crate::storage::store::Store;
+use crate::cluster::Cluster;
+use crate::common::held_output::CommandGate;
+use crate::common::options::Options;
+use crate::engine::Engine;
+use crate::request::Executor;
+use crate::request::group::LinearGroup;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::{Actor, Boot, NodeId};
+use kvorum_base::time::Hlc;
+use kvorum_linear::lane::{Keep, Lane, LanePosition, Seal, base_index};
+use kvorum_linear::replica::disk_space::DiskHealth;
+use kvorum_linear::replica::{Effect, LoadedLane};
+use kvorum_raft::config::RaftConfig;
+use kvorum_raft::log::Term;
+use kvorum_runtime::{error, info, warn};
+use kvorum_storage::load::remove_torn_tail;
+use kvorum_storage::log::disk::local_disk;
+use kvorum_storage::log::{self, Log, LogLayout};
+use kvorum_storage::node_state::LastShutdown;
+use kvorum_storage::store::Store;
 
 use super::files::GroupFiles;
 use super::stored::{find_seal, first_seal, last_kept_seal, read_entries};
@@ -86,9 +86,11 @@ fn corrupt(why: &str) -> io::Error {
 }
 
 /// The lane of a member that may have none. The state machine uses it only while there is one.
-impl Lane for Option<GroupStore> {
+pub(super) struct GroupLane<'a>(pub(super) Option<&'a mut GroupStore>);
+
+impl Lane for GroupLane<'_> {
     fn start_commands(&mut self, term: Term) {
-        let Some(store) = self else { return };
+        let Some(store) = &mut self.0 else { return };
         // The clock of a new term starts at the last seal's limit. No client has seen the later
         // times of an earlier term, and keys would expire early by them.
         if std::mem::replace(&mut store.served_term, term) != term {
@@ -98,30 +100,30 @@ impl Lane for Option<GroupStore> {
     }
 
     fn stop_commands(&mut self) -> bool {
-        self.as_ref().is_none_or(|store| store.gate.close())
+        self.0.as_ref().is_none_or(|store| store.gate.close())
     }
 
     fn has_parked_commands(&self) -> bool {
-        self.as_ref().is_some_and(|store| store.executor.local.has_parked_requests())
+        self.0.as_ref().is_some_and(|store| store.executor.local.has_parked_requests())
     }
 
     fn open_size(&self) -> usize {
-        self.as_ref().map_or(0, |store| store.log.open_entry_size())
+        self.0.as_ref().map_or(0, |store| store.log.open_entry_size())
     }
 
     fn seal(&mut self, seal: &Seal) -> (BytesMut, LanePosition) {
-        let store = self.as_ref().expect("a leader has a lane");
+        let store = self.0.as_ref().expect("a leader has a lane");
         let sealed = store.log.seal_entry(&encode(seal), size_of::<u64>());
         store.gate.open_index.store(seal.id.index.next().0, Ordering::SeqCst);
         sealed
     }
 
     fn reseal(&mut self, seal: &Seal) -> Option<LanePosition> {
-        self.as_ref()?.log.seal_if_closed(&encode(seal))
+        self.0.as_ref()?.log.seal_if_closed(&encode(seal))
     }
 
     fn append(&mut self, frames: &[u8], seal: &Seal) -> Option<LanePosition> {
-        let store = self.as_ref()?;
+        let store = self.0.as_ref()?;
         if let Err(why) = store.executor.engine.store.apply_entry(frames, &store.vnodes) {
             error!(index = seal.id.index.0, %why, "cannot apply an entry of the leader; reloading");
             return None;

@@ -4,13 +4,13 @@ use std::io::{self, ErrorKind};
 
 use bytes::BytesMut;
 
-use crate::linear::lane::{Keep, LanePosition, Seal, StoredEntries};
-use crate::linear::rules::Rules;
-use crate::raft::log::LogIndex;
-use crate::storage::log::Log;
-use crate::storage::log::entries::EntryItem;
-use crate::storage::log::frame::{self, FrameKind};
-use crate::value::state_part::StatePart;
+use kvorum_linear::lane::{Keep, LanePosition, Seal, StoredEntries};
+use kvorum_linear::rules::Rules;
+use kvorum_raft::log::LogIndex;
+use kvorum_storage::log::Log;
+use kvorum_storage::log::entries::EntryItem;
+use kvorum_storage::log::frame::{self, FrameKind};
+use kvorum_value::state_part::StatePart;
 
 /// A seal and its end.
 pub(super) type PlacedSeal = (Seal, LanePosition);

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::base::time::UnixMs;
-use crate::linear::replica::GroupRoute;
-use crate::node::common::batch::Batch;
-use crate::node::request::Executor;
-use crate::runtime::task::yield_now;
-use crate::runtime::time::{Instant, timeout_at};
+use crate::common::batch::Batch;
+use crate::request::Executor;
+use kvorum_base::time::UnixMs;
+use kvorum_linear::replica::GroupRoute;
+use kvorum_runtime::task::yield_now;
+use kvorum_runtime::time::{Instant, timeout_at};
 
 use super::driver::{DriverHandle, TICK_MS, TIMING};
 use super::link::GroupLinks;

@@ -3,48 +3,54 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::base::id::NodeId;
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::linear::message::MemberPhase;
-use crate::linear::replica::Replica;
-use crate::linear::txn::table::TxnCounts;
-use crate::raft::log::{LogIndex, Term};
-use crate::ring::topology::groups::GroupSpec;
+use kvorum_base::id::NodeId;
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_linear::message::MemberPhase;
+use kvorum_linear::replica::Replica;
+use kvorum_linear::txn::table::TxnCounts;
+use kvorum_raft::log::{LogIndex, Term};
+use kvorum_ring::topology::groups::GroupSpec;
 
 /// A snapshot of one group, a few milliseconds old.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupView {
-    pub(crate) spec: GroupSpec,
+pub struct GroupView {
+    /// The group's definition.
+    pub spec: GroupSpec,
     /// `leader`, `follower`, `candidate` (a voter that knows no leader), `learner`, `loading`, or
     /// `none` without a replica.
-    pub(crate) role: &'static str,
+    pub role: &'static str,
     /// Whether the replica is still reading its WAL, and so cannot tell what it has.
-    pub(crate) is_loading: bool,
-    pub(crate) leader: Option<NodeId>,
-    pub(crate) term: Term,
+    pub is_loading: bool,
+    /// Its leader, if known.
+    pub leader: Option<NodeId>,
+    /// The current Raft term.
+    pub term: Term,
     /// The last entry and the commit index of this replica.
-    pub(crate) last: LogIndex,
-    pub(crate) commit: LogIndex,
+    pub last: LogIndex,
+    /// The commit index.
+    pub commit: LogIndex,
     /// The term of that last entry.
     pub(crate) last_term: Term,
     /// Entries by which this replica is behind the leader; on the leader, the slowest replica.
-    pub(crate) lag: u64,
-    pub(crate) has_amnesia: bool,
+    pub lag: u64,
+    /// Whether this member may have lost Raft state, and must not vote yet.
+    pub has_amnesia: bool,
     /// Whether there is no leader although a majority of the voters is reachable.
-    pub(crate) is_stalled: bool,
+    pub is_stalled: bool,
     /// The voters according to the leader, or else to this replica.
-    pub(crate) voters: BTreeSet<NodeId>,
+    pub voters: BTreeSet<NodeId>,
     /// Whether the leader has committed that configuration, and it has no learners.
     pub(crate) is_settled: bool,
     /// On the leader, by how much the group clock is ahead of the wall clock.
     pub(crate) clock_ahead_ms: i64,
     /// Since the start of the process: leaders that this node has seen, truncations of its WAL, and
     /// copies of the leader's that it has installed.
-    pub(crate) elections: u64,
+    pub elections: u64,
     pub(crate) reloads: u64,
-    pub(crate) copies: u64,
+    /// Full copies that it has taken from a leader.
+    pub copies: u64,
     /// On the leader of a shard, the requests across shards that it takes part in.
-    pub(crate) requests: TxnCounts,
+    pub requests: TxnCounts,
     /// The term of the last leader that was seen.
     led_term: Term,
     /// When the driver last ran.

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
-use crate::command::args::glob;
-use crate::command::spec::error::subcommand_syntax_error;
-use crate::command::spec::handler::Pubsub;
-use crate::node::common::publish_batch::ChannelKind;
-use crate::resp::reply::Reply;
-use crate::ring::layout::Layout;
+use crate::common::publish_batch::ChannelKind;
+use kvorum_command::args::glob;
+use kvorum_command::spec::error::subcommand_syntax_error;
+use kvorum_command::spec::handler::Pubsub;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::layout::Layout;
 
 use super::PubSub;
 

@@ -24,12 +24,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
-use tracing::error;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::peer::message::{Message, PUBLISH_TO_ALL};
-use crate::ring::topology::MEMBERS_MAX;
-use crate::runtime::lock::{Mutex, RwLock};
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_peer::message::{Message, PUBLISH_TO_ALL};
+use kvorum_ring::topology::MEMBERS_MAX;
+use kvorum_runtime::error;
+use kvorum_runtime::lock::{Mutex, RwLock};
 
 use super::cluster::Cluster;
 use super::common::batch::Batch;
@@ -284,10 +284,10 @@ fn record_recipient(batch: &mut Batch, publisher: Option<&Arc<ReplyQueue>>, peer
 /// The kind of a `Publish` message that carries watermarks. Earlier releases ignore it.
 const EXPIRY_WATERMARKS: u8 = 8;
 
-/// Sends the [expiry watermarks](crate::node::common::expired_events) to peers and merges theirs.
+/// Sends the [expiry watermarks](crate::common::expired_events) to peers and merges theirs.
 impl PubSub {
     /// Sends the watermarks of `vnodes` to all peers, together with the batch's events.
-    pub(in crate::node) fn broadcast_expiry_watermarks(
+    pub(crate) fn broadcast_expiry_watermarks(
         &self,
         batch: &mut Batch,
         vnodes: impl Iterator<Item = VnodeId>,
@@ -303,7 +303,7 @@ impl PubSub {
 
     /// Sends all watermarks to a peer that is about to coordinate again: it has missed the earlier
     /// ones.
-    pub(in crate::node) fn send_expiry_watermarks(&self, peer: MemberIndex) {
+    pub(crate) fn send_expiry_watermarks(&self, peer: MemberIndex) {
         if self.is_peer_active(peer) {
             let (channel, mut frames) =
                 (&self.expired_events.encode(self.cluster.vnodes())[..], BytesMut::new());

@@ -14,15 +14,16 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::base::id::MemberIndex;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::command_trace::{SlowCommand, monitor_line};
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::peer::message::Message;
-use crate::ring::database::Database;
-use crate::ring::topology::MEMBERS_MAX;
-use crate::runtime::lock::Mutex;
+use crate::cluster::capabilities::Capability;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::command_trace::{SlowCommand, monitor_line};
+use crate::common::reply_queue::ReplyQueue;
+use kvorum_base::id::MemberIndex;
+use kvorum_peer::message::Message;
+use kvorum_ring::database::Database;
+use kvorum_ring::topology::MEMBERS_MAX;
+use kvorum_runtime::error;
+use kvorum_runtime::lock::Mutex;
 
 use super::PubSub;
 
@@ -33,7 +34,7 @@ pub(super) const SCRIPT_CALL: u8 = 5;
 pub(super) const SLOW_COMMAND: u8 = 6;
 
 /// Peer message kind: a command that a script was denied.
-pub(in crate::node) const SCRIPT_DENIAL: u8 = 9;
+pub(crate) const SCRIPT_DENIAL: u8 = 9;
 
 /// Threshold value that disables slow command reports.
 const NEVER: u32 = u32::MAX;
@@ -75,7 +76,7 @@ impl MonitorState {
 
 /// The source of a request, which receives its slow command report.
 #[derive(Clone, Debug)]
-pub(in crate::node) enum RequestOrigin {
+pub(crate) enum RequestOrigin {
     /// A client of this node.
     Session(Arc<ReplyQueue>),
     /// The peer that forwarded it, and its request id there.
@@ -84,7 +85,7 @@ pub(in crate::node) enum RequestOrigin {
 
 impl RequestOrigin {
     /// The origin behind `reply_to`, if it belongs to a complete client request.
-    pub(in crate::node) fn of(reply_to: &ReplyTo) -> Option<RequestOrigin> {
+    pub(crate) fn of(reply_to: &ReplyTo) -> Option<RequestOrigin> {
         match reply_to {
             ReplyTo::Session { replies, .. } => Some(RequestOrigin::Session(replies.clone())),
             ReplyTo::Peer { peer, id } => Some(RequestOrigin::Peer(*peer, *id)),
@@ -137,7 +138,7 @@ impl PubSub {
 
     /// Reports a script's command to the monitors on the client's node: the peer `origin`, or this
     /// node.
-    pub(in crate::node) fn trace_script_call(
+    pub(crate) fn trace_script_call(
         &self,
         origin: Option<MemberIndex>,
         database: Database,
@@ -156,7 +157,7 @@ impl PubSub {
 
     /// Reports a script's denial to the peer that has forwarded it as request `id`. Returns `false`
     /// if that peer is not linked, or would not record it.
-    pub(in crate::node) fn report_script_denial(
+    pub(crate) fn report_script_denial(
         &self,
         (peer, id): (MemberIndex, u64),
         denial: &[u8],
@@ -186,22 +187,14 @@ impl PubSub {
     }
 
     /// The SLOWLOG threshold of the client's node: the peer `origin`, or this node.
-    pub(in crate::node) fn slowlog_threshold(
-        &self,
-        origin: Option<MemberIndex>,
-    ) -> Option<Duration> {
+    pub(crate) fn slowlog_threshold(&self, origin: Option<MemberIndex>) -> Option<Duration> {
         let node = origin.unwrap_or(self.cluster.routes.me());
         let limit = self.monitoring.of(node).slowlog_threshold_us.load(Ordering::Relaxed);
         (limit != NEVER).then(|| Duration::from_micros(limit.into()))
     }
 
     /// Reports a slow command to its origin.
-    pub(in crate::node) fn report_slow(
-        &self,
-        batch: &mut Batch,
-        client: &RequestOrigin,
-        slow: SlowCommand,
-    ) {
+    pub(crate) fn report_slow(&self, batch: &mut Batch, client: &RequestOrigin, slow: SlowCommand) {
         match client {
             RequestOrigin::Session(replies) => replies.record_slow(slow),
             RequestOrigin::Peer(peer, id) => {
@@ -215,7 +208,7 @@ impl PubSub {
     pub(super) fn on_slow_report(&self, slow: &[u8], origin: Option<&Arc<ReplyQueue>>) {
         match (SlowCommand::decode(slow), origin) {
             (Ok(slow), Some(origin)) => origin.record_slow(slow),
-            (Err(why), _) => tracing::error!(%why, "invalid slow command report from a peer"),
+            (Err(why), _) => error!(%why, "invalid slow command report from a peer"),
             (Ok(_), None) => {}
         }
     }

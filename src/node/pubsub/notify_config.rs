@@ -5,9 +5,9 @@
 
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use crate::base::events::EventClassSet;
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
+use kvorum_base::events::EventClassSet;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
 
 use super::PubSub;
 

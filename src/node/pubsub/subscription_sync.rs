@@ -17,16 +17,17 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::base::events::EventClassSet;
-use crate::base::id::MemberIndex;
-use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::coordinator::reachability::Reachability;
-use crate::node::common::batch::Batch;
-use crate::node::common::publish_batch::ChannelKind;
-use crate::node::common::reply_queue::MessageBarriers;
-use crate::peer::message::Message;
-use crate::runtime::time::timeout;
+use crate::common::batch::Batch;
+use crate::common::publish_batch::ChannelKind;
+use crate::common::reply_queue::MessageBarriers;
+use kvorum_base::events::EventClassSet;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_peer::message::Message;
+use kvorum_runtime::error;
+use kvorum_runtime::time::timeout;
 
 use super::PubSub;
 
@@ -139,7 +140,7 @@ impl PubSub {
     }
 
     /// Whether `peer` is linked and supports pub/sub.
-    pub(in crate::node) fn is_peer_active(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn is_peer_active(&self, peer: MemberIndex) -> bool {
         self.peer_sync(peer).is_active.load(Ordering::Acquire)
     }
 
@@ -162,7 +163,7 @@ impl PubSub {
     }
 
     /// Sends the full state over a new link to `peer`, unless it is too old to support pub/sub.
-    pub(in crate::node) fn link_up(&self, peer: MemberIndex, supports_pubsub: bool) {
+    pub(crate) fn link_up(&self, peer: MemberIndex, supports_pubsub: bool) {
         if !supports_pubsub {
             return;
         }
@@ -192,7 +193,7 @@ impl PubSub {
     }
 
     /// Drops the subscribers of `peer`, whose link has closed.
-    pub(in crate::node) fn link_down(&self, peer: MemberIndex) {
+    pub(crate) fn link_down(&self, peer: MemberIndex) {
         if self.peer_sync(peer).is_active.swap(false, Ordering::AcqRel) {
             self.subscriptions.write().remove_peer(peer);
             self.tracking.set_peer_count(peer, 0);
@@ -204,7 +205,7 @@ impl PubSub {
     }
 
     /// Applies and acknowledges a peer's subscription changes.
-    pub(in crate::node) fn on_peer_subscriptions(
+    pub(crate) fn on_peer_subscriptions(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
@@ -212,7 +213,7 @@ impl PubSub {
         body: &[u8],
     ) {
         if let Err(why) = self.apply_peer_subscriptions(peer, body) {
-            tracing::error!(%why, "invalid subscription update from a peer");
+            error!(%why, "invalid subscription update from a peer");
         }
         batch.to(peer).send(&Message::SubscriptionsAck { upto });
     }
@@ -254,7 +255,7 @@ impl PubSub {
     }
 
     /// Records that `peer` has applied all changes up to `upto`.
-    pub(in crate::node) fn on_subscriptions_ack(&self, peer: MemberIndex, upto: u64) {
+    pub(crate) fn on_subscriptions_ack(&self, peer: MemberIndex, upto: u64) {
         self.peer_sync(peer).acknowledged.fetch_max(upto, Ordering::AcqRel);
         self.confirmed.notify_waiters();
     }
@@ -267,7 +268,7 @@ impl PubSub {
 
     /// Sends a barrier behind the messages that the batch has just sent, for their publishers.
     #[inline(never)]
-    pub(in crate::node) fn send_barrier(&self, batch: &mut Batch) {
+    pub(crate) fn send_barrier(&self, batch: &mut Batch) {
         let is_recipient = |peer: &MemberIndex| batch.publishers.iter().any(|it| it.1 == *peer);
         let barrier =
             self.send_change(&mut self.unsent.lock(), self.active_peers().filter(is_recipient));

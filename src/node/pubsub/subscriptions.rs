@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::base::id::MemberIndex;
-use crate::base::limits::SUBSCRIPTIONS_SIZE_MAX;
-use crate::command::args::glob;
-use crate::coordinator::member_set::MemberSet;
-use crate::node::common::publish_batch::{ChannelKind, Subscribers, Topic};
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::runtime::lock::RwLock;
+use crate::common::publish_batch::{ChannelKind, Subscribers, Topic};
+use crate::common::reply_queue::ReplyQueue;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::limits::SUBSCRIPTIONS_SIZE_MAX;
+use kvorum_command::args::glob;
+use kvorum_coordinator::member_set::MemberSet;
+use kvorum_runtime::lock::RwLock;
 
 /// Approximate memory overhead of one subscribed name.
 const NAME_COST: usize = 160;

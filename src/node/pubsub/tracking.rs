@@ -22,18 +22,18 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::base::id::MemberIndex;
-use crate::command::acl::user::User;
-use crate::coordinator::member_set::AtomicMemberSet;
-use crate::node::common::batch::Batch;
-use crate::node::common::blocked_clients::BlockedAt;
-use crate::node::common::keyspace_events::{BroadcastKey, Invalidation, KeyspaceEvents};
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::slab::SlabKey;
-use crate::peer::message::Message;
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::database::name_of;
-use crate::runtime::lock::{Mutex, MutexGuard, RwLock};
+use crate::common::batch::Batch;
+use crate::common::blocked_clients::BlockedAt;
+use crate::common::keyspace_events::{BroadcastKey, Invalidation, KeyspaceEvents};
+use crate::common::reply_queue::ReplyQueue;
+use crate::common::slab::SlabKey;
+use kvorum_base::id::MemberIndex;
+use kvorum_command::acl::user::User;
+use kvorum_coordinator::member_set::AtomicMemberSet;
+use kvorum_peer::message::Message;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::database::name_of;
+use kvorum_runtime::lock::{Mutex, MutexGuard, RwLock};
 
 use super::PubSub;
 
@@ -72,7 +72,7 @@ pub struct TrackerOptions {
     /// Whether its own writes cause no invalidation (NOLOOP).
     pub is_noloop: bool,
     /// Its user, if that is restricted. A broadcast names only keys that the user may read.
-    pub(crate) user: Option<Arc<User>>,
+    pub user: Option<Arc<User>>,
 }
 
 impl Tracker {
@@ -274,7 +274,7 @@ impl PubSub {
     }
 
     /// A script is about to read `keys`, whose locks it holds.
-    pub(in crate::node) fn record_script_reads<'k>(
+    pub(crate) fn record_script_reads<'k>(
         &self,
         events: &KeyspaceEvents,
         keys: impl Iterator<Item = &'k [u8]>,
@@ -303,7 +303,7 @@ impl PubSub {
 
     /// A script from `peer` is passed on to another coordinator, which cannot report its reads to
     /// that peer: the clients there must drop their caches once they have the reply.
-    pub(in crate::node) fn lose_script_reads(&self, batch: &mut Batch, peer: MemberIndex) {
+    pub(crate) fn lose_script_reads(&self, batch: &mut Batch, peer: MemberIndex) {
         if self.tracking.is_at(peer) {
             batch.to(peer).send(&Message::Publish { kind: ALL_FLUSHED, channel: &[], text: &[] });
         }
@@ -380,7 +380,7 @@ impl PubSub {
     }
 
     /// Invalidates all keys for all local clients.
-    pub(in crate::node) fn invalidate_all(&self) {
+    pub(crate) fn invalidate_all(&self) {
         if self.tracker_count() == 0 {
             return;
         }

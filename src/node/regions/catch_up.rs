@@ -10,9 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::anti_entropy::pending_sync::SyncSeq;
-use crate::base::id::{NodeId, VnodeId};
-use crate::coordinator::region_report::RegionMessage;
+use kvorum_anti_entropy::pending_sync::SyncSeq;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_coordinator::region_report::RegionMessage;
 
 use super::RegionService;
 use super::links::RegionLinks;

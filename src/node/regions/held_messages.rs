@@ -12,11 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use tracing::warn;
-
-use crate::base::id::{NodeId, VnodeId};
-use crate::coordinator::region_report::RegionMessage;
-use crate::node::common::batch::Batch;
+use crate::common::batch::Batch;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_coordinator::region_report::RegionMessage;
+use kvorum_runtime::warn;
 
 use super::RegionService;
 use super::catch_up::{CatchUp, CatchUpKind};

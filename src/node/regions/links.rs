@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::id::{MemberIndex, NodeId};
-use crate::base::time::MonotonicMs;
-use crate::coordinator::reachability::Reachability;
-use crate::coordinator::region_report::{RegionMessage, RegionReport};
-use crate::node::cluster::Cluster;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::replication::Replication;
-use crate::peer::message::Message;
+use crate::cluster::Cluster;
+use crate::cluster::capabilities::Capability;
+use crate::replication::Replication;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_coordinator::region_report::{RegionMessage, RegionReport};
+use kvorum_peer::message::Message;
 
 /// How long a starting node waits for a silent member of another region, which may be serving. A
 /// handshake takes several round trips, and the link may lag.

@@ -1,4 +1,4 @@
-//! Keeps order between regions: drives [region handover](crate::coordinator::region_handover), and
+//! Keeps order between regions: drives [region handover](kvorum_coordinator::region_handover), and
 //! [holds messages](held_messages) behind the writes before them.
 //!
 //! Invariant: routes are changed and reports are sent under one lock, in that order. So a peer that
@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tracing::{debug, error, info};
 
-use crate::base::id::{MemberIndex, NodeId};
-use crate::coordinator::region_handover::{RegionHandover, RegionView};
-use crate::coordinator::region_report::{RegionMessage, RegionReport, RegionRole};
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
-use crate::runtime::time::timeout;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_coordinator::region_handover::{RegionHandover, RegionView};
+use kvorum_coordinator::region_report::{RegionMessage, RegionReport, RegionRole};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::timeout;
+use kvorum_runtime::{debug, error, info};
 
 use super::cluster::Cluster;
 use super::common::batch::Batch;

@@ -2,11 +2,11 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::coordinator::reachability::Reachability;
-use crate::coordinator::region_handover::{RegionAccess, VnodeSituation};
-use crate::coordinator::replica_set::Coordination;
-use crate::node::cluster::Cluster;
+use crate::cluster::Cluster;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_coordinator::region_handover::{RegionAccess, VnodeSituation};
+use kvorum_coordinator::replica_set::Coordination;
 
 /// The situation of each vnode. `is_supported`: all reachable peers know region handover.
 pub(super) fn situations(cluster: &Cluster, is_supported: bool) -> Vec<VnodeSituation> {

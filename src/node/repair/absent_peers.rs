@@ -1,5 +1,5 @@
 //! Recovery driver: tracks the data that this node still lacks and the unreachable peers that may
-//! have it. [`crate::anti_entropy::recovery`] decides when the node becomes quorum-eligible; this
+//! have it. [`kvorum_anti_entropy::recovery`] decides when the node becomes quorum-eligible; this
 //! file feeds it link events, time and operator commands, and applies the result.
 //!
 //! ```text
@@ -15,19 +15,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tracing::{info, warn};
-
-use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, LossExtent};
-use crate::base::id::{MemberIndex, NodeId};
-use crate::command::spec::ReplyMerge;
-use crate::membership::incarnation::IncarnationTable;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
-use crate::node::engine::data_loss::DataLoss;
-use crate::resp::reply::Reply;
-use crate::runtime::task::{block_in_place, spawn_blocking};
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::engine::data_loss::DataLoss;
+use kvorum_anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, LossExtent};
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_command::spec::ReplyMerge;
+use kvorum_membership::incarnation::IncarnationTable;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::{block_in_place, spawn_blocking};
+use kvorum_runtime::{info, warn};
 
 use super::RepairService;
 
@@ -39,7 +38,7 @@ pub(super) fn join_node_names(nodes: &BTreeSet<NodeId>) -> String {
 impl RepairService {
     /// Makes the vnodes that may have lost data ineligible for quorums until peers have restored
     /// them.
-    pub(in crate::node) fn begin_recovery(&self, losses: &DataLoss) {
+    pub(crate) fn begin_recovery(&self, losses: &DataLoss) {
         self.update_pending_sync(|pending, out| {
             pending.on_data_loss(|vnode| losses.of(vnode), out)
         });
@@ -65,7 +64,7 @@ impl RepairService {
     ///
     /// # Errors
     /// The data directory cannot be written. The node must not serve.
-    pub(in crate::node) fn recover_if_new(&self) -> std::io::Result<()> {
+    pub(crate) fn recover_if_new(&self) -> std::io::Result<()> {
         // An incomplete directory, such as a joining node's, is recovered anyway.
         let is_new = self.has_never_met_peer() && self.engine.node_state.is_complete();
         let is_strict = self.cluster.ownership().absence_timeout_ms.is_none();
@@ -89,7 +88,7 @@ impl RepairService {
     }
 
     /// Checks for peers that have been down for long, and records them as absent.
-    pub(in crate::node) fn poll_absent_peers(self: &Arc<RepairService>) {
+    pub(crate) fn poll_absent_peers(self: &Arc<RepairService>) {
         let now = self.cluster.monotonic_now();
         self.update_pending_sync_for(0..0, |pending, out| pending.on_tick(now, out));
         // The record is optional, and all readers of the node state would wait for its write.
@@ -146,7 +145,7 @@ impl RepairService {
     ///
     /// # Errors
     /// That could not be persisted. The peer's messages must be ignored.
-    pub(in crate::node) fn on_peer_present(
+    pub(crate) fn on_peer_present(
         &self,
         peer: NodeId,
         incarnations: &IncarnationTable,
@@ -269,7 +268,7 @@ impl RepairService {
     }
 
     /// Runs this node's part of a KV.GIVEUP that a peer received.
-    pub(in crate::node) fn give_up_part(&self, args: &[&[u8]], out: &mut Reply) -> RequestOutcome {
+    pub(crate) fn give_up_part(&self, args: &[&[u8]], out: &mut Reply) -> RequestOutcome {
         match self.validate_give_up(args) {
             // The peer has waited for the member, however recently this node started.
             Ok((gone, _)) => self.give_up_locally(gone, out),

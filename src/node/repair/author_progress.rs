@@ -1,5 +1,5 @@
 //! Keeps tombstone GC going while the common watermark waits for a member: exchanges
-//! [progress reports](crate::anti_entropy::author_progress), and decides when they are used.
+//! [progress reports](kvorum_anti_entropy::author_progress), and decides when they are used.
 //!
 //! Reports are sent in a healthy cluster too, because a dead author cannot report any more. Timers
 //! decide only when author watermarks are used, never what they cover.
@@ -7,18 +7,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tracing::{error, warn};
-
-use crate::anti_entropy::author_progress::ProgressReport;
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{Actor, MemberIndex, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::causality::watermark::Watermark;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::clock;
-use crate::peer::message::Message;
-use crate::runtime::task::block_in_place;
-use crate::runtime::time::sleep;
+use crate::cluster::capabilities::Capability;
+use crate::common::clock;
+use kvorum_anti_entropy::author_progress::ProgressReport;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{Actor, MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_causality::watermark::Watermark;
+use kvorum_peer::message::Message;
+use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::time::sleep;
+use kvorum_runtime::{error, warn};
 
 use super::RepairService;
 
@@ -98,7 +97,7 @@ impl RepairService {
         }
     }
 
-    pub(in crate::node) fn on_progress_report(&self, peer: MemberIndex, body: &[u8]) {
+    pub(crate) fn on_progress_report(&self, peer: MemberIndex, body: &[u8]) {
         let peer = self.cluster.routes.node(peer);
         self.engine.idle.record_activity();
         match ProgressReport::decode(body) {
@@ -160,7 +159,7 @@ impl RepairService {
     }
 
     /// Whether this node can purge the tombstones of its own writes while a member is away.
-    pub(in crate::node) fn can_purge_without_all_members(&self) -> bool {
+    pub(crate) fn can_purge_without_all_members(&self) -> bool {
         self.cluster.unsettled.read(PendingSync::can_raise_own_watermark)
             && self.all_support_author_watermarks()
     }
@@ -177,7 +176,7 @@ impl RepairService {
 
     /// The watermark of `vnode`, as far as `peer` understands it. It is valid for the keys that are
     /// read under the same lock of the vnode.
-    pub(in crate::node) fn watermark_for(&self, peer: MemberIndex, vnode: VnodeId) -> Watermark {
+    pub(crate) fn watermark_for(&self, peer: MemberIndex, vnode: VnodeId) -> Watermark {
         let watermark = self.engine.store.watermark(vnode);
         match self.replication.supports(peer, Capability::AuthorWatermarks) {
             true => watermark,

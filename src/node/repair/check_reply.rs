@@ -11,35 +11,35 @@ use std::{io, mem};
 
 use bytes::BytesMut;
 
-use crate::base::hash::Digest;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::causality::watermark::Watermark;
-use crate::coordinator::context_check;
-use crate::node::common::batch::Batch;
-use crate::peer::message::{
+use crate::common::batch::Batch;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_causality::watermark::Watermark;
+use kvorum_coordinator::context_check;
+use kvorum_peer::message::{
     CHECK_BEHIND_STREAMS, CHECK_FULL_RECORD, CheckResponse, Message, PUT_NO_ACK,
 };
-use crate::peer::outbox::Outbox;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
-use crate::value::entry::Entry;
-use crate::value::record::encode_full_state;
+use kvorum_peer::outbox::Outbox;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::encode_full_state;
 
 use super::RepairService;
 
 /// A [`Message::Check`] and its sender.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct IncomingCheck<'a> {
-    pub(in crate::node) peer: MemberIndex,
-    pub(in crate::node) id: u64,
-    pub(in crate::node) vnode: VnodeId,
-    pub(in crate::node) flags: u8,
-    pub(in crate::node) digest: Digest,
-    pub(in crate::node) key: &'a [u8],
+pub(crate) struct IncomingCheck<'a> {
+    pub(crate) peer: MemberIndex,
+    pub(crate) id: u64,
+    pub(crate) vnode: VnodeId,
+    pub(crate) flags: u8,
+    pub(crate) digest: Digest,
+    pub(crate) key: &'a [u8],
 }
 
 impl IncomingCheck<'_> {
-    pub(in crate::node) fn answer(self, repair: &Arc<RepairService>, batch: &mut Batch) {
+    pub(crate) fn answer(self, repair: &Arc<RepairService>, batch: &mut Batch) {
         let IncomingCheck { peer, id, vnode, flags, digest, key } = self;
         let (engine, routes) = (&repair.engine, &repair.cluster.routes);
         if !routes.reachability(routes.me()).is_quorum_eligible() || vnode.0 >= routes.vnodes() {

@@ -14,18 +14,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::anti_entropy::exchange::ExchangeOutcome;
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::command::spec::handler::AdminCommand;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::column_merge::ColumnMerge;
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::lock::Mutex;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::column_merge::ColumnMerge;
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::common::{DONE, Request, RequestOutcome, reply_error};
+use kvorum_anti_entropy::exchange::ExchangeOutcome;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_command::spec::handler::AdminCommand;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::lock::Mutex;
 
 use super::RepairService;
 use super::gc_watermark::TombstoneBacklog;
@@ -91,11 +91,11 @@ fn encode_numbers(numbers: &[i64]) -> ReplyBytes {
 
 /// One node's part of KV.DIVERGENCE: the outstanding dry runs and their results so far.
 #[derive(Debug)]
-pub(in crate::node) struct DivergenceCheck(Mutex<DivergenceResult>);
+pub(crate) struct DivergenceCheck(Mutex<DivergenceResult>);
 
 #[derive(Debug, Default)]
 struct DivergenceResult {
-    pub(in crate::node) reply_to: Option<ReplyTo>,
+    pub(crate) reply_to: Option<ReplyTo>,
     remaining: usize,
     compared: BTreeSet<VnodeId>,
     differing: BTreeSet<VnodeId>,
@@ -129,7 +129,7 @@ const NOT_FOR_LINEAR: &str =
 
 impl RepairService {
     /// Runs KV.REPAIR, KV.DIVERGENCE or KV.GIVEUP.
-    pub(in crate::node) fn execute(
+    pub(crate) fn execute(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
@@ -241,7 +241,7 @@ impl RepairService {
     }
 
     /// Runs the part of this node, which coordinates `vnodes`.
-    pub(in crate::node) fn run_repair_part(
+    pub(crate) fn run_repair_part(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
@@ -337,7 +337,7 @@ impl RepairService {
     }
 
     /// Records a finished dry run. `outcome` is `None` if its link closed.
-    pub(in crate::node) fn on_dry_run_done(
+    pub(crate) fn on_dry_run_done(
         self: &Arc<RepairService>,
         check: &DivergenceCheck,
         peer: MemberIndex,

@@ -1,7 +1,7 @@
 //! Handles data that the WAL has lost or cannot store.
 //!
 //! - After a restart, a vnode that may have lost data is not quorum-eligible until enough peers
-//!   have restored it ([`crate::anti_entropy::recovery`]). If it has no other replica and the loss
+//!   have restored it ([`kvorum_anti_entropy::recovery`]). If it has no other replica and the loss
 //!   is certain, it is not served at all unless the operator allows it, because it could return an
 //!   old value in place of a lost one.
 //! - A node that returns with all its data has still missed the writes made meanwhile. It becomes
@@ -14,18 +14,17 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tracing::{debug, error, info, warn};
-
-use crate::base::id::VnodeId;
-use crate::node::engine::Engine;
-use crate::node::engine::data_loss::DataLoss;
-use crate::runtime::task::spawn_blocking;
+use crate::engine::Engine;
+use crate::engine::data_loss::DataLoss;
+use kvorum_base::id::VnodeId;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::{debug, error, info, warn};
 
 use super::RepairService;
 
 impl RepairService {
     /// Logs damaged vnodes, and stops serving those that no other replica can restore.
-    pub(in crate::node) fn record_damage(&self, losses: &DataLoss) {
+    pub(crate) fn record_damage(&self, losses: &DataLoss) {
         for &vnode in losses.damaged.range(..VnodeId(self.cluster.routes.vnodes())) {
             let is_only_replica = self.cluster.routes.all_replicas(vnode).len() == 1;
             if !is_only_replica {
@@ -49,14 +48,14 @@ impl RepairService {
 
     /// Whether this node has peers but has met none since its data directory was created. The
     /// directory may have been wiped, so the node must not be quorum-eligible.
-    pub(in crate::node) fn has_never_met_peer(&self) -> bool {
+    pub(crate) fn has_never_met_peer(&self) -> bool {
         self.cluster.routes.members() > 1 && !self.engine.node_state.has_known_peers()
     }
 
     /// Records in the data directory that all lost data has been restored, once that data is
     /// durable. Until then, a new process would have to fetch it from the peers again. Data that no
     /// replica can restore, and that is therefore not served, stays recorded as lost.
-    pub(in crate::node) fn poll_recovery(self: &Arc<RepairService>) {
+    pub(crate) fn poll_recovery(self: &Arc<RepairService>) {
         let is_recorded = || {
             self.engine.is_clearing_loss.load(Ordering::Acquire)
                 || self.engine.node_state.is_complete()
@@ -94,7 +93,7 @@ impl RepairService {
     }
 
     /// Records in the data directory that a begun repair is over, once its entries are durable.
-    pub(in crate::node) fn poll_partial_repair(self: &Arc<RepairService>) {
+    pub(crate) fn poll_partial_repair(self: &Arc<RepairService>) {
         self.announce_repair_status();
         if self.engine.node_state.partial_repair() == self.cluster.unsettled.partial_repair()
             || self.engine.is_ignoring_changes()
@@ -116,7 +115,7 @@ impl RepairService {
     }
 
     /// Checks whether the WAL is writable, and notifies the peers of a change.
-    pub(in crate::node) fn poll_log_health(&self) {
+    pub(crate) fn poll_log_health(&self) {
         let Some(log) = &self.engine.log else { return };
         match (log.write_error(), self.engine.is_ignoring_changes()) {
             (Some(why), false) => {

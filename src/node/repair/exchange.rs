@@ -1,46 +1,45 @@
 //! Anti-entropy driver: one task per peer starts the Merkle tree exchanges that are due, and
 //! answers the peer's.
 //!
-//! The state machine ([`crate::anti_entropy::exchange`]) decides what is sent, the schedule
-//! ([`crate::anti_entropy::schedule`]) which vnode is next, and the exchange locks
-//! ([`crate::anti_entropy::exchange_lock`]) whether it may start. Entries are sent as `Put` frames,
+//! The state machine ([`kvorum_anti_entropy::exchange`]) decides what is sent, the schedule
+//! ([`kvorum_anti_entropy::schedule`]) which vnode is next, and the exchange locks
+//! ([`kvorum_anti_entropy::exchange_lock`]) whether it may start. Entries are sent as `Put` frames,
 //! a few at a time, no faster than the link and the budget allow.
 //!
-//! [`crate::anti_entropy::pending_sync`] decides what a completed exchange settles and restores.
+//! [`kvorum_anti_entropy::pending_sync`] decides what a completed exchange settles and restores.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tracing::{debug, warn};
-
-use crate::anti_entropy::cpu_budget::CpuBudget;
-use crate::anti_entropy::exchange::{
+use crate::common::clock;
+use kvorum_anti_entropy::cpu_budget::CpuBudget;
+use kvorum_anti_entropy::exchange::{
     Effect, Exchange, ExchangeOutcome, ResponderInput, respond_to_root, responder_input,
 };
-use crate::anti_entropy::exchange_lock::{
+use kvorum_anti_entropy::exchange_lock::{
     ExchangeLock, ExchangeLockTimeouts, ExchangeLocks, ExchangeOrigin,
 };
-use crate::anti_entropy::key_list::{KEYS_MAX, KeyList, KeySpan};
-use crate::anti_entropy::merkle::{BUCKETS, MerkleTree};
-use crate::anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
-use crate::anti_entropy::pending_sync::{CompletedExchange, PendingSync, SyncSeq};
-use crate::anti_entropy::range_sync::RangeSync;
-use crate::anti_entropy::schedule::{ExchangeSchedule, ExchangeTrigger, TokenBucket, is_initiator};
-use crate::base::hash::Digest;
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::causality::watermark::Watermark;
-use crate::node::common::clock;
-use crate::peer::outbox::Outbox;
-use crate::peer::state::DownReason;
-use crate::ring::topology::MEMBERS_MAX;
-use crate::runtime::host;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::{spawn, yield_now};
-use crate::runtime::time::{Instant, sleep, timeout};
-use crate::storage::store::vnode_read::VnodeRead;
+use kvorum_anti_entropy::key_list::{KEYS_MAX, KeyList, KeySpan};
+use kvorum_anti_entropy::merkle::{BUCKETS, MerkleTree};
+use kvorum_anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
+use kvorum_anti_entropy::pending_sync::{CompletedExchange, PendingSync, SyncSeq};
+use kvorum_anti_entropy::range_sync::RangeSync;
+use kvorum_anti_entropy::schedule::{ExchangeSchedule, ExchangeTrigger, TokenBucket, is_initiator};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_causality::watermark::Watermark;
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::state::DownReason;
+use kvorum_ring::topology::MEMBERS_MAX;
+use kvorum_runtime::host;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::{spawn, yield_now};
+use kvorum_runtime::time::{Instant, sleep, timeout};
+use kvorum_runtime::{debug, warn};
+use kvorum_storage::store::vnode_read::VnodeRead;
 
 use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
@@ -71,7 +70,7 @@ const EXCHANGES_AT_ONCE: usize = 16;
 
 /// State shared by all exchanges of this node.
 #[derive(Debug)]
-pub(in crate::node) struct ExchangeState {
+pub(crate) struct ExchangeState {
     started_at: Instant,
     pub(super) schedule: Mutex<ExchangeSchedule>,
     pub(super) budget: Mutex<TokenBucket>,
@@ -83,7 +82,7 @@ pub(in crate::node) struct ExchangeState {
 }
 
 impl ExchangeState {
-    pub(in crate::node) fn new(me: NodeId, interval_ms: u64, rate: u64) -> ExchangeState {
+    pub(crate) fn new(me: NodeId, interval_ms: u64, rate: u64) -> ExchangeState {
         ExchangeState {
             started_at: Instant::now(),
             schedule: Mutex::new(ExchangeSchedule::new(interval_ms, fastrand::u64(..))),
@@ -95,12 +94,12 @@ impl ExchangeState {
         }
     }
 
-    pub(in crate::node) fn now(&self) -> MonotonicMs {
+    pub(crate) fn now(&self) -> MonotonicMs {
         MonotonicMs(self.started_at.elapsed().as_millis() as u64)
     }
 
     /// The mailbox for `peer`.
-    pub(in crate::node) fn mailbox(&self, peer: MemberIndex) -> &ExchangeMailbox {
+    pub(crate) fn mailbox(&self, peer: MemberIndex) -> &ExchangeMailbox {
         &self.mailboxes[usize::from(peer)]
     }
 
@@ -120,7 +119,7 @@ enum ExchangePurpose {
 
 /// A running exchange that this node started.
 pub(super) struct ActiveExchange {
-    pub(in crate::node) vnode: VnodeId,
+    pub(crate) vnode: VnodeId,
     pub(super) exchange: Exchange,
     /// The large entry that is being compared by ranges.
     pub(super) range_sync: Option<RangeSync>,
@@ -138,7 +137,7 @@ pub(super) struct ActiveExchange {
 
 /// The state of a peer's exchange task on one link.
 pub(super) struct ExchangeSession {
-    pub(in crate::node) peer: MemberIndex,
+    pub(crate) peer: MemberIndex,
     pub(super) link: Arc<Outbox>,
     running: Vec<ActiveExchange>,
     /// Work that is done as fast as the peer and the budget allow.
@@ -179,7 +178,7 @@ impl ExchangeSession {
     }
 
     /// Removes the local exchange with this number, if there is one.
-    pub(in crate::node) fn abandon(&mut self, number: Option<u32>) -> Option<ActiveExchange> {
+    pub(crate) fn abandon(&mut self, number: Option<u32>) -> Option<ActiveExchange> {
         let is_it = |active: &ActiveExchange| Some(active.exchange.number()) == number;
         let at = self.running.iter().position(is_it)?;
         Some(self.running.swap_remove(at))
@@ -223,7 +222,7 @@ impl ActiveExchange {
 
 impl RepairService {
     /// Schedules periodic exchanges of the vnodes shared with a newly linked `peer`.
-    pub(in crate::node) fn start_exchanges_with(&self, peer: MemberIndex) {
+    pub(crate) fn start_exchanges_with(&self, peer: MemberIndex) {
         let (me, other) = (self.cluster.id(), self.cluster.routes.node(peer));
         let shared: Vec<VnodeId> = self.cluster.shared_vnodes(peer).collect();
         self.exchanges.locks.lock().retain(other, &shared);
@@ -237,7 +236,7 @@ impl RepairService {
     }
 
     /// Cancels the exchanges with `peer`, whose link has closed.
-    pub(in crate::node) fn stop_exchanges_with(&self, peer: MemberIndex) {
+    pub(crate) fn stop_exchanges_with(&self, peer: MemberIndex) {
         let abandoned = self.exchanges.schedule.lock().on_link_lost(self.cluster.routes.node(peer));
         self.exchanges.repair.lock().abandoned += abandoned as u64;
         self.exchanges.mailbox(peer).link_lost();
@@ -256,7 +255,7 @@ impl RepairService {
 
     /// Spawns the exchange and resend tasks of each peer without them. A member that reuses a member
     /// index inherits its tasks.
-    pub(in crate::node) fn spawn_exchanges(self: &Arc<RepairService>) {
+    pub(crate) fn spawn_exchanges(self: &Arc<RepairService>) {
         for peer in self.cluster.peers() {
             if self.exchanges.mailbox(peer).has_task.swap(true, Ordering::AcqRel) {
                 continue;
@@ -268,26 +267,21 @@ impl RepairService {
     }
 
     /// Records an entry that `peer` sent as part of an exchange.
-    pub(in crate::node) fn on_entry_received(&self, peer: MemberIndex, bytes: usize) {
+    pub(crate) fn on_entry_received(&self, peer: MemberIndex, bytes: usize) {
         self.metrics.exchange_entries_received.bump();
         self.metrics.exchange_bytes_received.add(bytes as u64);
         self.record_activity(peer);
     }
 
     /// Records a part of an entry of `vnode` that `peer` sent as part of an exchange.
-    pub(in crate::node) fn on_part_received(
-        &self,
-        peer: MemberIndex,
-        vnode: VnodeId,
-        bytes: usize,
-    ) {
+    pub(crate) fn on_part_received(&self, peer: MemberIndex, vnode: VnodeId, bytes: usize) {
         self.metrics.exchange_bytes_received.add(bytes as u64);
         self.record_activity(peer);
         self.renew_exchange_lock(peer, vnode);
     }
 
     /// Queues an exchange message from `peer`.
-    pub(in crate::node) fn on_tree_message(&self, peer: MemberIndex, vnode: VnodeId, body: &[u8]) {
+    pub(crate) fn on_tree_message(&self, peer: MemberIndex, vnode: VnodeId, body: &[u8]) {
         self.metrics.exchange_bytes_received.add(body.len() as u64);
         self.record_activity(peer);
         match Message::decode(body) {

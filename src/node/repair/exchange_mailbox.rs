@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::anti_entropy::message::Message;
-use crate::base::id::VnodeId;
-use crate::runtime::lock::Mutex;
+use kvorum_anti_entropy::message::Message;
+use kvorum_base::id::VnodeId;
+use kvorum_runtime::lock::Mutex;
 
 use super::commands::DivergenceCheck;
 
 /// The input queue of one peer's exchange task, and the times of its last activity.
 #[derive(Debug, Default)]
-pub(in crate::node) struct ExchangeMailbox {
+pub(crate) struct ExchangeMailbox {
     pub(super) messages: Mutex<VecDeque<(VnodeId, Message)>>,
     pub(super) dry_runs: Mutex<VecDeque<(VnodeId, Arc<DivergenceCheck>)>>,
     /// The ids and keys of the peer's requests for whole entries.
@@ -36,7 +36,7 @@ impl ExchangeMailbox {
     }
 
     /// Queues the peer's request for the entry of `key`.
-    pub(in crate::node) fn post_entry_request(&self, id: u64, key: &[u8]) {
+    pub(crate) fn post_entry_request(&self, id: u64, key: &[u8]) {
         self.entry_requests.lock().push_back((id, key.to_vec()));
         self.wake.notify_one();
     }
@@ -46,7 +46,7 @@ impl ExchangeMailbox {
     }
 
     /// Queues a dry-run comparison of `vnode`. The link may close before it finishes.
-    pub(in crate::node) fn queue_dry_run(&self, vnode: VnodeId, dry_run: Arc<DivergenceCheck>) {
+    pub(crate) fn queue_dry_run(&self, vnode: VnodeId, dry_run: Arc<DivergenceCheck>) {
         self.dry_runs.lock().push_back((vnode, dry_run));
         self.wake.notify_one();
     }
@@ -59,7 +59,7 @@ impl ExchangeMailbox {
         self.wake.notify_one();
     }
 
-    pub(in crate::node) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.wake.notify_one();
     }
 }

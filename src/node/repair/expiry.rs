@@ -1,7 +1,7 @@
 //! Active expiry: collects expired keys and hash fields.
 //!
 //! An expired key is invisible at once on every replica. Each replica frees it independently at the
-//! next GC watermark ([`crate::storage::store::gc_watermark`]). If no watermark comes, or only part
+//! next GC watermark ([`kvorum_storage::store::gc_watermark`]). If no watermark comes, or only part
 //! of the value has expired, the vnode's coordinator writes an ordinary delete, so that replicas
 //! never remove anything by their own clocks. The same applies to a hash field, whose removal
 //! deletes the hash if it was the last.
@@ -12,23 +12,23 @@
 //! behind pauses only briefly, or keys would expire faster than they are deleted.
 //!
 //! The coordinator announces each expiry, starting from the vnode's [expiry
-//! watermark](crate::node::common::expired_events). A node that was not announcing has left keys to
+//! watermark](crate::common::expired_events). A node that was not announcing has left keys to
 //! the GC watermark unseen, so it revisits them when it starts to announce.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::base::id::VnodeId;
-use crate::base::limits::VNODES_MAX;
-use crate::base::time::UnixMs;
-use crate::node::common::batch::Batch;
-use crate::node::common::keyspace_events::KeyspaceEvents;
-use crate::node::request::Executor;
-use crate::runtime::time::{Instant, Ticker, sleep};
-use crate::storage::store::expire::ExpireOutcome;
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::entry::Entry;
-use crate::value::view::KeyReader;
+use crate::common::batch::Batch;
+use crate::common::keyspace_events::KeyspaceEvents;
+use crate::request::Executor;
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::VNODES_MAX;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::time::{Instant, Ticker, sleep};
+use kvorum_storage::store::expire::ExpireOutcome;
+use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::entry::Entry;
+use kvorum_value::view::KeyReader;
 
 /// Interval between sweeps of all vnodes.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,7 +85,7 @@ fn notify_collected(
 }
 
 impl Executor {
-    pub(in crate::node) async fn expire_loop(&self) {
+    pub(crate) async fn expire_loop(&self) {
         let mut batch = self.batch();
         let mut sweeps = Ticker::new(SWEEP_INTERVAL);
         // Per vnode: whether the last sweep announced its expiries.

@@ -15,28 +15,27 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use tracing::error;
-
-use crate::anti_entropy::author_progress::AuthorProgress;
-use crate::anti_entropy::exchange::ExchangeOutcome;
-use crate::anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage};
-use crate::anti_entropy::pending_sync::{PendingSync, SyncSeq};
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::Hlc;
-use crate::causality::watermark::Watermark;
-use crate::node::cluster::Cluster;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::batch::Batch;
-use crate::node::common::clock;
-use crate::node::common::grace_period::GraceToken;
-use crate::peer::message::Message;
-use crate::ring::database::flush_marker_scope;
-use crate::runtime::lock::{Mutex, MutexGuard};
-use crate::runtime::task::yield_now;
-use crate::runtime::time::{Instant, sleep, sleep_until};
-use crate::storage::store::merge::MergeOutcome;
-use crate::value::entry::Entry;
-use crate::value::record::{Record, encode_full_state};
+use crate::cluster::Cluster;
+use crate::cluster::capabilities::Capability;
+use crate::common::batch::Batch;
+use crate::common::clock;
+use crate::common::grace_period::GraceToken;
+use kvorum_anti_entropy::author_progress::AuthorProgress;
+use kvorum_anti_entropy::exchange::ExchangeOutcome;
+use kvorum_anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage};
+use kvorum_anti_entropy::pending_sync::{PendingSync, SyncSeq};
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::Hlc;
+use kvorum_causality::watermark::Watermark;
+use kvorum_peer::message::Message;
+use kvorum_ring::database::flush_marker_scope;
+use kvorum_runtime::error;
+use kvorum_runtime::lock::{Mutex, MutexGuard};
+use kvorum_runtime::task::yield_now;
+use kvorum_runtime::time::{Instant, sleep, sleep_until};
+use kvorum_storage::store::merge::MergeOutcome;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::{Record, encode_full_state};
 
 use super::RepairService;
 use super::absent_peers::join_node_names;
@@ -59,7 +58,7 @@ const OVERDUE_MS: u64 = 10_000;
 
 /// State of the tombstone GC driver.
 #[derive(Debug)]
-pub(in crate::node) struct GcDriverState {
+pub(crate) struct GcDriverState {
     watermarks: Mutex<GcWatermarks>,
     /// The candidate to promise once all earlier batches have finished (see
     /// `common::grace_period`).
@@ -135,7 +134,7 @@ impl RepairService {
     }
 
     /// Updates the members and the number of vnodes after a topology change.
-    pub(in crate::node) fn update_gc_members(&self) {
+    pub(crate) fn update_gc_members(&self) {
         let routes = &self.cluster.routes;
         let nodes: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
         let mut watermarks = self.gc.watermarks.lock();
@@ -144,7 +143,7 @@ impl RepairService {
     }
 
     /// Resets the watermarks of vnodes that are newly assigned to this node and still empty.
-    pub(in crate::node) fn reset_watermarks(&self, vnodes: &[VnodeId]) {
+    pub(crate) fn reset_watermarks(&self, vnodes: &[VnodeId]) {
         let mut watermarks = self.gc.watermarks.lock();
         for &vnode in vnodes {
             watermarks.reset_vnode(vnode);
@@ -158,7 +157,7 @@ impl RepairService {
     ///
     /// # Errors
     /// The WAL cannot be synced, so they may be back after a restart.
-    pub(in crate::node) fn reset_common_watermarks(&self) -> std::io::Result<bool> {
+    pub(crate) fn reset_common_watermarks(&self) -> std::io::Result<bool> {
         self.update_pending_sync(PendingSync::on_watermarks_reset);
         let (rising, store, mut is_any) = (self.lock_watermarks(), &self.engine.store, false);
         self.gc.watermarks.lock().reset_confirmations();
@@ -176,7 +175,7 @@ impl RepairService {
         self.cluster.peers().next().is_none()
     }
 
-    pub(in crate::node) async fn tombstone_gc_loop(&self) {
+    pub(crate) async fn tombstone_gc_loop(&self) {
         tokio::join!(
             self.watermark_agreement_loop(),
             self.progress_report_loop(),
@@ -282,7 +281,7 @@ impl RepairService {
     }
 
     /// Handles a new link to `peer`.
-    pub(in crate::node) fn on_gc_link_up(&self, peer: MemberIndex) {
+    pub(crate) fn on_gc_link_up(&self, peer: MemberIndex) {
         self.gc.progress.lock().on_link_up(self.cluster.routes.node(peer));
         self.send_gc_watermarks(peer);
     }
@@ -300,7 +299,7 @@ impl RepairService {
         }
     }
 
-    pub(in crate::node) fn on_gc_watermarks(&self, peer: MemberIndex, body: &[u8]) {
+    pub(crate) fn on_gc_watermarks(&self, peer: MemberIndex, body: &[u8]) {
         self.engine.idle.record_activity();
         match WatermarkMessage::decode(body) {
             Ok(message) => {
@@ -315,7 +314,7 @@ impl RepairService {
     }
 
     /// Keeps all watermarks from rising while the guard is held.
-    pub(in crate::node) fn lock_watermarks(&self) -> MutexGuard<'_, ()> {
+    pub(crate) fn lock_watermarks(&self) -> MutexGuard<'_, ()> {
         self.engine.store.lock(&self.gc.raise_lock)
     }
 
@@ -455,7 +454,7 @@ impl RepairService {
 
     /// Schedules syncs with the other replicas after an exchange or repair has brought data that no
     /// other node will send them.
-    pub(in crate::node) fn schedule_propagation(&self, vnode: VnodeId) {
+    pub(crate) fn schedule_propagation(&self, vnode: VnodeId) {
         self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, out| {
             pending.on_orphan_writes(vnode, out)
         });

@@ -3,9 +3,9 @@
 //! A fallback replica keeps a hint in its own store, under the vnode that it does not replicate, so
 //! the WAL, recovery, compaction and memory accounting work as for its own keys. Such vnodes take
 //! part in no exchange and no key count, and only quorum reads see them. The state machine
-//! ([`crate::handoff::state_machine`]) decides what is sent where and when a hint is dropped;
+//! ([`kvorum_handoff::state_machine`]) decides what is sent where and when a hint is dropped;
 //! coordinators choose the fallback replicas of a sloppy quorum
-//! ([`crate::coordinator::admission`]).
+//! ([`kvorum_coordinator::admission`]).
 //!
 //! ```text
 //!  store, foreign vnodes ──► scan ──► machine ──► Put, with an id ──► replica's WAL
@@ -21,18 +21,18 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
-use tracing::{info, warn};
 
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{Hlc, MonotonicMs, UnixMs};
-use crate::handoff::rate_control;
-use crate::handoff::state_machine::{Effect, HintInfo, HintedHandoff, Options};
-use crate::node::common::batch::Batch;
-use crate::node::replication::pending_rpc::{PendingRpc, SentHint};
-use crate::peer::message::Message;
-use crate::ring::topology::Epoch;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::{Instant, sleep};
+use crate::common::batch::Batch;
+use crate::replication::pending_rpc::{PendingRpc, SentHint};
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::{Hlc, MonotonicMs, UnixMs};
+use kvorum_handoff::rate_control;
+use kvorum_handoff::state_machine::{Effect, HintInfo, HintedHandoff, Options};
+use kvorum_peer::message::Message;
+use kvorum_ring::topology::Epoch;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_runtime::{info, warn};
 
 use super::RepairService;
 
@@ -50,7 +50,7 @@ const ACK_TIMEOUT_MS: u64 = 30_000;
 
 /// The handoff state machine and its clock.
 #[derive(Debug)]
-pub(in crate::node) struct HandoffState {
+pub(crate) struct HandoffState {
     /// The origin of the state machine's monotonic time.
     started_at: Instant,
     machine: Mutex<HintedHandoff>,
@@ -73,7 +73,7 @@ impl HandoffState {
 
 /// The latest page of hints read from the store, to which the next effects refer.
 struct HintPage {
-    pub(in crate::node) vnode: VnodeId,
+    pub(crate) vnode: VnodeId,
     keys: Vec<Vec<u8>>,
     found: Vec<HintInfo>,
 }
@@ -91,14 +91,14 @@ impl RepairService {
     }
 
     /// Handles the loss of the link to `peer`.
-    pub(in crate::node) fn on_hint_link_lost(&self, peer: MemberIndex) {
+    pub(crate) fn on_hint_link_lost(&self, peer: MemberIndex) {
         let (node, now) = (self.cluster.routes.node(peer), self.hints.now());
         self.hints.machine.lock().on_link_lost(node, now);
         self.replication.rate_limiter(peer).on_link_lost();
     }
 
     /// Handles a replica's reply to a hint.
-    pub(in crate::node) fn on_hint_ack(&self, sent: &SentHint, is_stored: bool) {
+    pub(crate) fn on_hint_ack(&self, sent: &SentHint, is_stored: bool) {
         let rate_limiter = self.replication.rate_limiter(sent.peer);
         rate_limiter.on_ack(sent.cost, sent.at.elapsed());
         if is_stored {
@@ -112,7 +112,7 @@ impl RepairService {
         self.hints.machine.lock().on_ack(sent.vnode, about, from, is_stored, self.hints.now());
     }
 
-    pub(in crate::node) async fn handoff_loop(&self) {
+    pub(crate) async fn handoff_loop(&self) {
         let (mut batch, mut page) = (self.executor.batch(), HintPage::of(VnodeId(0)));
         let (mut counted_at, mut epoch): (Option<Instant>, _) = (None, Epoch::default());
         loop {

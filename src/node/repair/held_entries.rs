@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::anti_entropy::exchange::Effect;
-use crate::anti_entropy::message::Message;
-use crate::base::id::VnodeId;
+use kvorum_anti_entropy::exchange::Effect;
+use kvorum_anti_entropy::message::Message;
+use kvorum_base::id::VnodeId;
 
 use super::transfer::EntryBatch;
 

@@ -1,20 +1,20 @@
-//! Requests and finds the [last writes](crate::anti_entropy::pending_sync::last_writes) for a
+//! Requests and finds the [last writes](kvorum_anti_entropy::pending_sync::last_writes) for a
 //! failover whose exchanges take long.
 
-use crate::anti_entropy::message::{ExchangeBody, Message};
-use crate::anti_entropy::pending_sync::last_writes::LastWritesRequest;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::Dot;
-use crate::causality::watermark::Watermark;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::clock;
-use crate::runtime::task::yield_now;
-use crate::storage::store::Store;
+use crate::cluster::capabilities::Capability;
+use crate::common::clock;
+use kvorum_anti_entropy::message::{ExchangeBody, Message};
+use kvorum_anti_entropy::pending_sync::last_writes::LastWritesRequest;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::Dot;
+use kvorum_causality::watermark::Watermark;
+use kvorum_runtime::task::yield_now;
+use kvorum_storage::store::Store;
 
 use super::RepairService;
 
 /// Sends the requests that are due. Call on every tick.
-pub(in crate::node) fn request_last_writes(repair: &RepairService) {
+pub(crate) fn request_last_writes(repair: &RepairService) {
     let RepairService { cluster, replication, .. } = repair;
     if !cluster.has_slow_failover() {
         return;

@@ -1,6 +1,6 @@
 //! Replica convergence: anti-entropy exchanges, hinted handoff, expiry, tombstone GC and recovery.
 
-pub mod absent_peers;
+pub(crate) mod absent_peers;
 mod author_progress;
 pub(super) mod check_reply;
 pub(super) mod commands;
@@ -8,7 +8,7 @@ pub mod data_loss;
 pub(super) mod exchange;
 mod exchange_mailbox;
 pub(super) mod expiry;
-pub mod gc_watermark;
+pub(crate) mod gc_watermark;
 pub(super) mod handoff;
 mod held_entries;
 pub(super) mod last_writes;
@@ -23,9 +23,9 @@ mod txn_resend;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use crate::metrics::counters::Metrics;
-use crate::node::common::options::Options;
-use crate::runtime::lock::Mutex;
+use crate::common::options::Options;
+use kvorum_metrics::counters::Metrics;
+use kvorum_runtime::lock::Mutex;
 
 use super::cluster::Cluster;
 use super::engine::Engine;

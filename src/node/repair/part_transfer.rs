@@ -1,4 +1,4 @@
-//! Sends a very large entry to a peer in [parts](crate::value::state_part), at the rate of the
+//! Sends a very large entry to a peer in [parts](kvorum_value::state_part), at the rate of the
 //! exchange's other work.
 //!
 //! Invariant: nothing follows the last part until the peer has acknowledged it, because the peer
@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::causality::watermark::Watermark;
-use crate::handoff::rate_control;
-use crate::node::common::slab::SlabKey;
-use crate::node::replication::pending_rpc::PendingRpc;
-use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE};
-use crate::runtime::task::{block_in_place, yield_now};
-use crate::runtime::time::sleep;
-use crate::value::entry::Entry;
-use crate::value::state_part::PartEncoder;
+use crate::common::slab::SlabKey;
+use crate::replication::pending_rpc::PendingRpc;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_causality::watermark::Watermark;
+use kvorum_handoff::rate_control;
+use kvorum_peer::message::{Message as Frame, PUT_FROM_EXCHANGE};
+use kvorum_runtime::task::{block_in_place, yield_now};
+use kvorum_runtime::time::sleep;
+use kvorum_value::entry::Entry;
+use kvorum_value::state_part::PartEncoder;
 
 use super::RepairService;
 use super::exchange::ExchangeSession;

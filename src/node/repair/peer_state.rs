@@ -4,25 +4,24 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use tracing::{error, info, warn};
-
-use crate::anti_entropy::pending_sync::{Effect, PendingSync};
-use crate::base::id::{MemberIndex, NodeId};
-use crate::base::time::MonotonicMs;
-use crate::coordinator::handover::DeathVote;
-use crate::coordinator::reachability::Reachability;
-use crate::membership::peer_state::{PeerStateMachine, PeerStatus};
-use crate::node::cluster::handshake::HandshakeInfo;
-use crate::peer::message::Message;
-use crate::peer::outbox::Outbox;
-use crate::peer::state::DownReason;
+use crate::cluster::handshake::HandshakeInfo;
+use kvorum_anti_entropy::pending_sync::{Effect, PendingSync};
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::handover::DeathVote;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_membership::peer_state::{PeerStateMachine, PeerStatus};
+use kvorum_peer::message::Message;
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::state::DownReason;
+use kvorum_runtime::{error, info, warn};
 
 use super::RepairService;
 use super::absent_peers::join_node_names;
 
 impl RepairService {
     /// Feeds an event to one peer's state machine and applies the consequences.
-    pub(in crate::node) fn update_peer_state(
+    pub(crate) fn update_peer_state(
         &self,
         peer: MemberIndex,
         update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
@@ -57,7 +56,7 @@ impl RepairService {
     }
 
     /// Handles a new link to `peer`.
-    pub(in crate::node) fn begin_stream(
+    pub(crate) fn begin_stream(
         &self,
         peer: MemberIndex,
         handshake: &HandshakeInfo,
@@ -74,7 +73,7 @@ impl RepairService {
     }
 
     /// Handles the loss of the link to `peer`.
-    pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
+    pub(crate) fn end_stream(&self, peer: MemberIndex) {
         // First, because barriers wait for the peer only as long as it is linked.
         self.resend_after_loss(peer);
         self.replication.end_stream(peer);
@@ -87,7 +86,7 @@ impl RepairService {
     }
 
     /// Handles a `peer` that is declared dead and has no link any more.
-    pub(in crate::node) fn on_peer_dead(&self, peer: MemberIndex) {
+    pub(crate) fn on_peer_dead(&self, peer: MemberIndex) {
         self.update_pending_sync(|pending, out| {
             pending.on_declared_dead(self.cluster.routes.node(peer), out)
         });
@@ -98,7 +97,7 @@ impl RepairService {
     }
 
     /// Tells the peers that asked that no more messages come from `lost`.
-    pub(in crate::node) fn answer_death_queries(&self, lost: MemberIndex) {
+    pub(crate) fn answer_death_queries(&self, lost: MemberIndex) {
         for requester in self.cluster.take_death_queries(lost) {
             self.replication.send_lost_member_report(
                 requester,
@@ -110,7 +109,7 @@ impl RepairService {
     }
 
     /// Handles the resumption of the stream from `peer` after write `after`.
-    pub(in crate::node) fn on_stream_resumed(&self, peer: MemberIndex, after: u64, gap: bool) {
+    pub(crate) fn on_stream_resumed(&self, peer: MemberIndex, after: u64, gap: bool) {
         // Under one lock, so that a position beyond the gap is never seen without the gap.
         self.update_pending_sync(|pending, _| {
             if self.replication.on_resume(peer, after, gap) {
@@ -121,7 +120,7 @@ impl RepairService {
 
     /// Handles the end of the backlog of `peer`: all writes that it coordinated meanwhile are here,
     /// unless there was a gap.
-    pub(in crate::node) fn on_stream_caught_up(&self, peer: MemberIndex) {
+    pub(crate) fn on_stream_caught_up(&self, peer: MemberIndex) {
         self.update_pending_sync(|pending, out| {
             pending.on_caught_up(self.cluster.routes.node(peer), out)
         });
@@ -129,14 +128,14 @@ impl RepairService {
 
     /// Handles a mismatch between the writes that `peer` sent and those received. It is unknown
     /// which write is affected, so exchanges must find it.
-    pub(in crate::node) fn on_stream_miscounted(&self, peer: MemberIndex) {
+    pub(crate) fn on_stream_miscounted(&self, peer: MemberIndex) {
         let peer = self.cluster.routes.node(peer);
         error!(%peer, "replication sequence mismatch with a peer; resyncing all shared vnodes");
         self.update_pending_sync(|pending, out| pending.on_stream_mismatch(peer, out));
     }
 
     /// Makes `peer` quorum-eligible once it has everything that it missed.
-    pub(in crate::node) fn check_caught_up(&self, peer: MemberIndex) {
+    pub(crate) fn check_caught_up(&self, peer: MemberIndex) {
         if self.replication.has_caught_up(peer) {
             let node = self.cluster.routes.node(peer);
             self.update_pending_sync_for(0..0, |pending, _| pending.on_delivered(node));
@@ -145,7 +144,7 @@ impl RepairService {
     }
 
     /// Re-evaluates the configuration check, and notifies the peers if the result changed.
-    pub(in crate::node) fn poll_config_check(&self) {
+    pub(crate) fn poll_config_check(&self) {
         if self.cluster.update_config_check() {
             self.cluster.update_local_state(&self.engine);
             self.replication.broadcast_status(&self.engine);
@@ -153,7 +152,7 @@ impl RepairService {
     }
 
     /// Feeds an event to the pending-sync state machine and applies its effects.
-    pub(in crate::node) fn update_pending_sync(
+    pub(crate) fn update_pending_sync(
         &self,
         update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
     ) {
@@ -161,7 +160,7 @@ impl RepairService {
     }
 
     /// The same for an event that can settle or unsettle only `vnodes`.
-    pub(in crate::node) fn update_pending_sync_for(
+    pub(crate) fn update_pending_sync_for(
         &self,
         vnodes: Range<u16>,
         update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
@@ -186,12 +185,7 @@ impl RepairService {
 
     /// Handles the report of `peer` that it has declared `lost` dead; `too` if in reply to this
     /// node.
-    pub(in crate::node) fn on_declared_dead_by(
-        &self,
-        peer: MemberIndex,
-        lost: MemberIndex,
-        too: bool,
-    ) {
+    pub(crate) fn on_declared_dead_by(&self, peer: MemberIndex, lost: MemberIndex, too: bool) {
         let [third, gone] = [peer, lost].map(|index| self.cluster.routes.node(index));
         self.update_pending_sync(|pending, out| {
             pending.on_fenced_by(gone, third, out);

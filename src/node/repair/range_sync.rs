@@ -1,9 +1,9 @@
 //! Range sync: compares large collections range by range during an exchange.
 //!
-//! The state machine ([`crate::anti_entropy::range_sync`]) decides which ranges are compared and
+//! The state machine ([`kvorum_anti_entropy::range_sync`]) decides which ranges are compared and
 //! sent. Each read of the entry takes the vnode's lock for one range only. A range delta carries
 //! the causal context that was read before the first range was hashed: see
-//! [`crate::value::range_delta`].
+//! [`kvorum_value::range_delta`].
 //!
 //! If data cannot be sent, the link is closed. The peer would otherwise wait with its exchange lock.
 
@@ -12,20 +12,20 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use crate::anti_entropy::merkle::fold;
-use crate::anti_entropy::message::{ExchangeBody, Message};
-use crate::anti_entropy::range_sync::{RangeDigest, RangeSync, RangeSyncMessage, RangeSyncStep};
-use crate::base::id::VnodeId;
-use crate::base::limits::DELTA_RANGES_MAX;
-use crate::base::wire::{Cursor, WireError};
-use crate::causality::context::CausalContext;
-use crate::node::common::clock;
-use crate::peer::message::Message as Frame;
-use crate::peer::state::DownReason;
-use crate::runtime::task::yield_now;
-use crate::value::range_delta::RangeDelta;
-use crate::value::record::encode_range_delta;
-use crate::value::view::ValueKind;
+use crate::common::clock;
+use kvorum_anti_entropy::merkle::fold;
+use kvorum_anti_entropy::message::{ExchangeBody, Message};
+use kvorum_anti_entropy::range_sync::{RangeDigest, RangeSync, RangeSyncMessage, RangeSyncStep};
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::DELTA_RANGES_MAX;
+use kvorum_base::wire::{Cursor, WireError};
+use kvorum_causality::context::CausalContext;
+use kvorum_peer::message::Message as Frame;
+use kvorum_peer::state::DownReason;
+use kvorum_runtime::task::yield_now;
+use kvorum_value::range_delta::RangeDelta;
+use kvorum_value::record::encode_range_delta;
+use kvorum_value::view::ValueKind;
 
 use super::RepairService;
 use super::exchange::ExchangeSession;

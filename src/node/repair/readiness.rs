@@ -7,13 +7,12 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use tracing::{info, warn};
-
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::VnodeId;
-use crate::base::time::MonotonicMs;
-use crate::coordinator::quorum::Quorum;
-use crate::coordinator::sloppy_quorum::pick_fallbacks;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::quorum::Quorum;
+use kvorum_coordinator::sloppy_quorum::pick_fallbacks;
+use kvorum_runtime::{info, warn};
 
 use super::RepairService;
 use super::absent_peers::join_node_names;
@@ -24,8 +23,8 @@ const LOG_EVERY_MS: u64 = 60_000;
 
 /// Since when the node has been unready, and when that was last logged.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::node) struct ReadinessLog {
-    pub(in crate::node) unready_since: Option<MonotonicMs>,
+pub(crate) struct ReadinessLog {
+    pub(crate) unready_since: Option<MonotonicMs>,
     logged_at: Option<MonotonicMs>,
 }
 
@@ -134,7 +133,7 @@ impl RepairService {
     }
 
     /// Logs what this node is waiting for, if it stays unready for long.
-    pub(in crate::node) fn poll_readiness(&self) {
+    pub(crate) fn poll_readiness(&self) {
         let (now, why) = (self.cluster.monotonic_now(), self.unready_reason());
         let mut state = self.readiness.lock();
         let Some(why) = why else {

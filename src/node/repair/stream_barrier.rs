@@ -18,14 +18,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::node::cluster::capabilities::Capability;
-use crate::peer::message::Message;
-use crate::peer::outbox::Outbox;
-use crate::peer::stream::ReplicationStream;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
-use crate::runtime::time::{Instant, sleep};
+use crate::cluster::capabilities::Capability;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_peer::message::Message;
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::stream::ReplicationStream;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::{Instant, sleep};
 
 use super::RepairService;
 
@@ -82,7 +82,7 @@ impl RepairService {
     }
 
     /// After each change of a writer, waits until the peers' streams so far have arrived here.
-    pub(in crate::node) async fn writer_change_loop(&self) {
+    pub(crate) async fn writer_change_loop(&self) {
         let writers = &self.cluster.unsettled.writers;
         loop {
             let change = writers.next().await;
@@ -94,7 +94,7 @@ impl RepairService {
 
     /// Sends a barrier to each of `members`, and waits until it has replied or its link is gone.
     /// Returns whether any is cut off from `target`.
-    pub(in crate::node) async fn wait_for_replies(
+    pub(crate) async fn wait_for_replies(
         &self,
         members: &[MemberIndex],
         target: NodeId,
@@ -152,7 +152,7 @@ impl RepairService {
     }
 
     /// Answers `peer` once `target` has this node's stream so far, and what it resends.
-    pub(in crate::node) fn on_barrier(
+    pub(crate) fn on_barrier(
         self: &Arc<RepairService>,
         peer: MemberIndex,
         id: u64,
@@ -179,12 +179,7 @@ impl RepairService {
         });
     }
 
-    pub(in crate::node) fn on_barrier_passed(
-        &self,
-        member: MemberIndex,
-        id: u64,
-        is_cut_off: bool,
-    ) {
+    pub(crate) fn on_barrier_passed(&self, member: MemberIndex, id: u64, is_cut_off: bool) {
         self.barriers.replies.lock().entry((id, member)).and_modify(|it| *it = Some(is_cut_off));
     }
 }

@@ -10,26 +10,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tracing::error;
 
-use crate::anti_entropy::exchange::{Effect, respond_to_keys};
-use crate::anti_entropy::key_list::KeySpan;
-use crate::anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
-use crate::anti_entropy::pending_sync::SyncSeq;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::limits::FORWARD_SIZE_MAX;
-use crate::base::time::UnixMs;
-use crate::causality::watermark::Watermark;
-use crate::handoff::rate_control;
-use crate::node::common::clock;
-use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
-use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
-use crate::peer::outbox::Outbox;
-use crate::peer::state::DownReason;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::{Instant, sleep};
-use crate::storage::store::cold_read::ColdRecord;
-use crate::value::entry::Entry;
+use crate::common::clock;
+use crate::replication::pending_rpc::{PendingRpc, SentEntries};
+use kvorum_anti_entropy::exchange::{Effect, respond_to_keys};
+use kvorum_anti_entropy::key_list::KeySpan;
+use kvorum_anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
+use kvorum_anti_entropy::pending_sync::SyncSeq;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::limits::FORWARD_SIZE_MAX;
+use kvorum_base::time::UnixMs;
+use kvorum_causality::watermark::Watermark;
+use kvorum_handoff::rate_control;
+use kvorum_peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::state::DownReason;
+use kvorum_runtime::error;
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_storage::store::cold_read::ColdRecord;
+use kvorum_value::entry::Entry;
 
 use super::RepairService;
 use super::exchange::ExchangeSession;
@@ -79,7 +79,7 @@ pub(super) enum ExchangeWork {
 
 impl ExchangeWork {
     /// The number of the local exchange; `None` if the peer started it.
-    pub(in crate::node) fn own_number(&self) -> Option<u32> {
+    pub(crate) fn own_number(&self) -> Option<u32> {
         match self {
             ExchangeWork::Transfer(EntryTransfer { own_number, .. })
             | ExchangeWork::Remove(HeldStep { own_number, .. })
@@ -92,9 +92,9 @@ impl ExchangeWork {
 /// Entries that an exchange sends.
 #[derive(Debug)]
 pub(super) struct EntryTransfer {
-    pub(in crate::node) vnode: VnodeId,
+    pub(crate) vnode: VnodeId,
     /// The number of the local exchange; `None` if the peer started it.
-    pub(in crate::node) own_number: Option<u32>,
+    pub(crate) own_number: Option<u32>,
     pub(super) hashes: Vec<u64>,
     /// How many of them have been read.
     pub(super) read: usize,
@@ -451,7 +451,7 @@ impl RepairService {
     }
 
     /// Handles the acknowledgement that the entries are in the peer's WAL.
-    pub(in crate::node) fn on_transfer_ack(&self, entries: &SentEntries) {
+    pub(crate) fn on_transfer_ack(&self, entries: &SentEntries) {
         let (vnode, node) = (entries.vnode, self.cluster.routes.node(entries.peer));
         self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, _| {
             pending.on_confirmed(vnode, node, entries.sent);

@@ -8,7 +8,7 @@
 //!   replicas;
 //! - before its entries, while a third node has no link to the peer (a *relay*);
 //! - before the hints that it has stored for the peer;
-//! - before its first writes as a [new coordinator](crate::node::cluster::writer_changes), to
+//! - before its first writes as a [new coordinator](crate::cluster::writer_changes), to
 //!   another region.
 //!
 //! ```text
@@ -27,27 +27,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tracing::{debug, error, info};
-
-use crate::anti_entropy::known_writes::KnownWrites;
-use crate::base::id::{Actor, MemberIndex, VnodeId};
-use crate::base::limits::FORWARD_SIZE_MAX;
-use crate::base::time::Hlc;
-use crate::causality::watermark::Watermark;
-use crate::handoff::rate_control;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::clock;
-use crate::node::engine::last_txns::LastTxns;
-use crate::node::replication::pending_resend::ResendJob;
-use crate::peer::message::Message;
-use crate::peer::outbox::Outbox;
-use crate::peer::state::DownReason;
-use crate::peer::stream::ReplicationStream;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::{spawn_blocking, yield_now};
-use crate::runtime::time::{sleep, timeout};
-use crate::storage::log::tail::TailCursor;
-use crate::value::record::{decode, decode_key, decode_txn, encode_txn};
+use crate::cluster::capabilities::Capability;
+use crate::common::clock;
+use crate::engine::last_txns::LastTxns;
+use crate::replication::pending_resend::ResendJob;
+use kvorum_anti_entropy::known_writes::KnownWrites;
+use kvorum_base::id::{Actor, MemberIndex, VnodeId};
+use kvorum_base::limits::FORWARD_SIZE_MAX;
+use kvorum_base::time::Hlc;
+use kvorum_causality::watermark::Watermark;
+use kvorum_handoff::rate_control;
+use kvorum_peer::message::Message;
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::state::DownReason;
+use kvorum_peer::stream::ReplicationStream;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::{spawn_blocking, yield_now};
+use kvorum_runtime::time::{sleep, timeout};
+use kvorum_runtime::{debug, error, info};
+use kvorum_storage::log::tail::TailCursor;
+use kvorum_value::record::{decode, decode_key, decode_txn, encode_txn};
 
 use super::RepairService;
 use super::stream_barrier::wait_until;
@@ -268,7 +267,7 @@ impl TxnResender {
 
 impl RepairService {
     /// All streams start with a gap, and a barrier may come before the link to its target.
-    pub(in crate::node) fn resend_after_start(&self) {
+    pub(crate) fn resend_after_start(&self) {
         self.cluster.peers().for_each(|peer| self.replication.pending_resend(peer).request());
     }
 
@@ -303,14 +302,14 @@ impl RepairService {
     }
 
     /// `sender` has resent a transaction that was new to this node, and may be to the others.
-    pub(in crate::node) fn on_txn_outside_stream(&self, sender: MemberIndex, vnode: VnodeId) {
+    pub(crate) fn on_txn_outside_stream(&self, sender: MemberIndex, vnode: VnodeId) {
         self.cluster.on_replicated_write(sender, vnode);
         let others = self.cluster.peers().filter(|&peer| peer != sender);
         others.for_each(|peer| self.replication.pending_resend(peer).on_txn_outside_stream());
     }
 
     /// The writes to the vnodes shared with `peer` that this node is sure to have.
-    pub(in crate::node) fn known_writes(&self, peer: MemberIndex) -> KnownWrites {
+    pub(crate) fn known_writes(&self, peer: MemberIndex) -> KnownWrites {
         let of = |vnode| (vnode, self.known_writes_of(vnode));
         KnownWrites(self.cluster.shared_vnodes(peer).map(of).collect())
     }
@@ -320,7 +319,7 @@ impl RepairService {
         reported.union(&self.engine.store.watermark(vnode))
     }
 
-    pub(in crate::node) fn on_known_writes(&self, peer: MemberIndex, body: &[u8]) {
+    pub(crate) fn on_known_writes(&self, peer: MemberIndex, body: &[u8]) {
         let known = KnownWrites::decode(body).unwrap_or_else(|why| {
             error!(%why, "cannot decode which writes a peer has; it is resent all recent ones");
             KnownWrites::default()
@@ -328,7 +327,7 @@ impl RepairService {
         self.resends.known_writes.lock().insert(peer, known);
     }
 
-    pub(in crate::node) fn on_txns_omitted(&self, peer: MemberIndex) {
+    pub(crate) fn on_txns_omitted(&self, peer: MemberIndex) {
         let node = self.cluster.routes.node(peer);
         self.update_pending_sync_for(0..0, |pending, out| pending.on_txns_omitted(node, out));
     }

@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
-use crate::base::id::MemberIndex;
-use crate::base::time::MonotonicMs;
-use crate::node::common::batch::{AckWaiter, OutgoingFrames};
-use crate::node::common::slab::SlabKey;
-use crate::peer::outbox::OutboxError;
-use crate::peer::stream::{BacklogLimits, ReplicationStream};
-use crate::runtime::lock::{Mutex, MutexGuard};
-use crate::value::record::LARGE_RECORD_SIZE;
+use crate::common::batch::{AckWaiter, OutgoingFrames};
+use crate::common::slab::SlabKey;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::time::MonotonicMs;
+use kvorum_peer::outbox::OutboxError;
+use kvorum_peer::stream::{BacklogLimits, ReplicationStream};
+use kvorum_runtime::lock::{Mutex, MutexGuard};
+use kvorum_value::record::LARGE_RECORD_SIZE;
 
 use super::Replication;
 
@@ -30,7 +30,7 @@ struct StreamWaiter {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) enum AckTarget {
+pub(crate) enum AckTarget {
     Write(SlabKey),
     Quorum(SlabKey),
 }
@@ -38,11 +38,11 @@ pub(in crate::node) enum AckTarget {
 /// The waiters that an acknowledgement resolves, each with the peer's index in its key's replica
 /// list.
 #[derive(Debug, Default)]
-pub(in crate::node) struct AckOutcomes {
+pub(crate) struct AckOutcomes {
     /// The peer has stored their writes.
-    pub(in crate::node) acknowledged: SmallVec<[(AckTarget, u8); 64]>,
+    pub(crate) acknowledged: SmallVec<[(AckTarget, u8); 64]>,
     /// The peer will never acknowledge their writes.
-    pub(in crate::node) lost: SmallVec<[(AckTarget, u8); 4]>,
+    pub(crate) lost: SmallVec<[(AckTarget, u8); 4]>,
 }
 
 /// The waiters for one peer's acknowledgements, in stream order.
@@ -84,7 +84,7 @@ impl PeerStream {
 impl Replication {
     /// Appends a batch's frames to the link to `peer`. Returns `false` on failure: the waiters will
     /// then get no acknowledgement from this peer, although the writes still reach it eventually.
-    pub(in crate::node) fn append(
+    pub(crate) fn append(
         &self,
         peer: MemberIndex,
         outgoing: &mut OutgoingFrames,
@@ -136,7 +136,7 @@ impl Replication {
 
     /// Handles an acknowledgement of the stream up to `upto`, except for `except`, and adds the
     /// resolved waiters to `outcomes`. Returns whether the peer has now caught up.
-    pub(in crate::node) fn acknowledge(
+    pub(crate) fn acknowledge(
         &self,
         peer: MemberIndex,
         upto: u64,
@@ -167,14 +167,14 @@ impl Replication {
     }
 
     /// Removes and returns all waiters, because `peer` will not acknowledge them any more.
-    pub(in crate::node) fn take_waiters(&self, peer: MemberIndex) -> Vec<(AckTarget, u8)> {
+    pub(crate) fn take_waiters(&self, peer: MemberIndex) -> Vec<(AckTarget, u8)> {
         let mut stream = self.peers[usize::from(peer)].stream.lock();
         stream.waiters.drain(..).map(|entry| (entry.target, entry.replica_index)).collect()
     }
 
     /// The waiters that should not time out, because their peer keeps acknowledging or is merging
     /// their large record.
-    pub(in crate::node) fn waiters_in_progressing_streams(
+    pub(crate) fn waiters_in_progressing_streams(
         &self,
         now: MonotonicMs,
         wanted: impl Fn(AckTarget) -> Option<SlabKey>,

@@ -21,15 +21,16 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::MutexGuard;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::node::engine::Engine;
-use crate::peer::queue_depth::QueueDepth;
+use crate::engine::Engine;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_base::unlikely;
+use kvorum_peer::queue_depth::QueueDepth;
 
 use super::Replication;
 
 /// Requests and replies of at least this many bytes are large.
-pub(in crate::node) const LARGE: usize = 16 << 10;
+pub(crate) const LARGE: usize = 16 << 10;
 
 /// Unacknowledged bytes per replica above which large writes wait.
 const UNACKED_MAX: usize = 4 << 20;
@@ -45,7 +46,7 @@ const REQUESTS_MAX: usize = 16 << 20;
 
 /// What a deferred request waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum CapacityWait {
+pub(crate) enum CapacityWait {
     /// The replicas must acknowledge more writes.
     ReplicaAcks,
     /// The link to the requesting peer must drain.
@@ -58,21 +59,17 @@ impl Replication {
     }
 
     /// Whether a write must wait for the vnode's replicas.
-    pub(in crate::node) fn must_throttle_write(
-        &self,
-        vnode: VnodeId,
-        size: impl FnOnce() -> usize,
-    ) -> bool {
+    pub(crate) fn must_throttle_write(&self, vnode: VnodeId, size: impl FnOnce() -> usize) -> bool {
         self.lagging_replica(vnode, size).is_some()
     }
 
     /// Whether a large write must wait.
-    pub(in crate::node) fn must_throttle_large_writes(&self, vnode: VnodeId) -> bool {
+    pub(crate) fn must_throttle_large_writes(&self, vnode: VnodeId) -> bool {
         self.lagging_replica(vnode, || LARGE).is_some()
     }
 
     /// Whether any peer in this node's quorums has at least `bytes` unacknowledged.
-    pub(in crate::node) fn is_any_lagging(&self, bytes: usize) -> bool {
+    pub(crate) fn is_any_lagging(&self, bytes: usize) -> bool {
         let mut eligible = self
             .cluster
             .peers()
@@ -96,11 +93,7 @@ impl Replication {
     }
 
     /// Whether a reply of `size` to `requester` must wait for earlier replies to drain.
-    pub(in crate::node) fn must_defer_reply(
-        &self,
-        requester: Option<MemberIndex>,
-        size: usize,
-    ) -> bool {
+    pub(crate) fn must_defer_reply(&self, requester: Option<MemberIndex>, size: usize) -> bool {
         size >= LARGE
             && requester
                 .is_some_and(|requester| self.queue_depth(requester).queued() >= REPLIES_MAX)
@@ -122,7 +115,7 @@ impl Replication {
     }
 
     /// Whether a deferred request can run now.
-    pub(in crate::node) fn has_capacity(
+    pub(crate) fn has_capacity(
         &self,
         wait: Option<CapacityWait>,
         vnode: VnodeId,
@@ -133,7 +126,7 @@ impl Replication {
 
     /// Waits until a deferred request can run. Later waiters stay queued until the returned guard
     /// is dropped.
-    pub(in crate::node) async fn wait_for_capacity(
+    pub(crate) async fn wait_for_capacity(
         &self,
         wait: CapacityWait,
         vnode: VnodeId,
@@ -175,7 +168,7 @@ impl Replication {
     }
 
     /// Counts a request from `requester` that starts or stops being deferred.
-    pub(in crate::node) fn count_deferred(&self, requester: Option<MemberIndex>, begins: bool) {
+    pub(crate) fn count_deferred(&self, requester: Option<MemberIndex>, begins: bool) {
         if let Some(peer) = requester {
             let deferred = &self.peers[usize::from(peer)].deferred;
             match begins {
@@ -187,13 +180,13 @@ impl Replication {
 
     /// Keeps the requests of `requester` from timing out, because one has turned out to be a large
     /// write. Its size may show only here, as with the removal of many elements.
-    pub(in crate::node) fn keep_alive_until(&self, requester: MemberIndex, until: MonotonicMs) {
+    pub(crate) fn keep_alive_until(&self, requester: MemberIndex, until: MonotonicMs) {
         self.peers[usize::from(requester)].keepalive_until_ms.fetch_max(until.0, Ordering::Relaxed);
     }
 
     /// Sends a status message to peers with deferred or large requests, so that these do not time
     /// out.
-    pub(in crate::node) fn send_keepalives(&self, engine: &Engine) {
+    pub(crate) fn send_keepalives(&self, engine: &Engine) {
         for peer in self.cluster.peers() {
             let state = &self.peers[usize::from(peer)];
             if state.deferred.load(Ordering::Relaxed) > 0
@@ -205,13 +198,13 @@ impl Replication {
     }
 
     /// Records a reply from `peer`, which shows that it is processing requests.
-    pub(in crate::node) fn record_reply(&self, peer: MemberIndex, now: MonotonicMs) {
+    pub(crate) fn record_reply(&self, peer: MemberIndex, now: MonotonicMs) {
         self.peers[usize::from(peer)].last_reply_ms.fetch_max(now.0, Ordering::Relaxed);
     }
 
     /// Records that `peer` is silent only because it is at work, so that neither its link nor the
     /// requests forwarded to it time out.
-    pub(in crate::node) fn on_peer_busy(&self, peer: MemberIndex, now: MonotonicMs) {
+    pub(crate) fn on_peer_busy(&self, peer: MemberIndex, now: MonotonicMs) {
         self.record_reply(peer, now);
         let node = self.cluster.routes.node(peer);
         if let Some(counters) = self.running().and_then(|links| links.counters(node)) {
@@ -220,7 +213,7 @@ impl Replication {
     }
 
     /// Whether `peer` has replied to anything within the request timeout.
-    pub(in crate::node) fn is_responsive(&self, peer: MemberIndex, now: MonotonicMs) -> bool {
+    pub(crate) fn is_responsive(&self, peer: MemberIndex, now: MonotonicMs) -> bool {
         let last_reply_ms = self.peers[usize::from(peer)].last_reply_ms.load(Ordering::Relaxed);
         now.0.saturating_sub(last_reply_ms) < u64::from(self.request_timeout_ms)
     }

@@ -1,10 +1,10 @@
 //! Large records from peers, which are merged in the background. Later writes are acknowledged
 //! before them.
 
-use crate::base::id::MemberIndex;
-use crate::node::common::batch::OutgoingFrames;
-use crate::peer::message::Message;
-use crate::peer::stream_receiver::{BackgroundMerge, PendingSeqs, StreamReceiver};
+use crate::common::batch::OutgoingFrames;
+use kvorum_base::id::MemberIndex;
+use kvorum_peer::message::Message;
+use kvorum_peer::stream_receiver::{BackgroundMerge, PendingSeqs, StreamReceiver};
 
 use super::Replication;
 
@@ -20,38 +20,29 @@ fn encode_ack(out: &mut OutgoingFrames, upto: u64, except: &PendingSeqs) {
 impl Replication {
     /// Adds to `out` the acknowledgement for `peer`, to be sent once its writes up to `upto` are in
     /// the WAL.
-    pub(in crate::node) fn acknowledge_to(
-        &self,
-        peer: MemberIndex,
-        upto: u64,
-        out: &mut OutgoingFrames,
-    ) {
+    pub(crate) fn acknowledge_to(&self, peer: MemberIndex, upto: u64, out: &mut OutgoingFrames) {
         let except = self.peers[usize::from(peer)].incoming.lock().pending_up_to(upto);
         encode_ack(out, upto, &except);
     }
 
     /// Records that the writes of `peer` up to `upto` are in the WAL, except for pending large
     /// records.
-    pub(in crate::node) fn record_committed(&self, peer: MemberIndex, upto: u64) {
+    pub(crate) fn record_committed(&self, peer: MemberIndex, upto: u64) {
         self.update_incoming(peer, |incoming| incoming.on_logged(upto));
     }
 
     /// Registers write `number` of the stream of `peer` as a large record.
-    pub(in crate::node) fn begin_large_record(
-        &self,
-        peer: MemberIndex,
-        number: u64,
-    ) -> BackgroundMerge {
+    pub(crate) fn begin_large_record(&self, peer: MemberIndex, number: u64) -> BackgroundMerge {
         self.peers[usize::from(peer)].incoming.lock().defer(number)
     }
 
     /// Records that a large record has fully arrived and is being merged.
-    pub(in crate::node) fn begin_large_merge(&self, peer: MemberIndex) {
+    pub(crate) fn begin_large_merge(&self, peer: MemberIndex) {
         self.peers[usize::from(peer)].incoming.lock().begin_merge();
     }
 
     /// Records that the merge has ended; `is_committed` is whether the record is in the WAL.
-    pub(in crate::node) fn end_large_merge(
+    pub(crate) fn end_large_merge(
         &self,
         peer: MemberIndex,
         record: BackgroundMerge,
@@ -61,18 +52,14 @@ impl Replication {
     }
 
     /// Records that these writes of `peer`, which had to wait, are in the WAL.
-    pub(in crate::node) fn record_waiting_committed(
-        &self,
-        peer: MemberIndex,
-        records: &[BackgroundMerge],
-    ) {
+    pub(crate) fn record_waiting_committed(&self, peer: MemberIndex, records: &[BackgroundMerge]) {
         if !records.is_empty() {
             self.update_incoming(peer, |incoming| incoming.on_pending_logged(records));
         }
     }
 
     /// Repeats the acknowledgement, so that `peer` knows that its record is still being merged.
-    pub(in crate::node) fn send_merge_keepalive(&self, peer: MemberIndex) {
+    pub(crate) fn send_merge_keepalive(&self, peer: MemberIndex) {
         self.update_incoming(peer, |_| true);
     }
 
@@ -92,7 +79,7 @@ impl Replication {
     }
 
     /// Whether a large record of one of `peers` is still being received or merged.
-    pub(in crate::node) fn has_large_records_pending(
+    pub(crate) fn has_large_records_pending(
         &self,
         mut peers: impl Iterator<Item = MemberIndex>,
     ) -> bool {
@@ -100,7 +87,7 @@ impl Replication {
     }
 
     /// The same for `peer` and this node's region. A record from another may take arbitrarily long.
-    pub(in crate::node) fn waits_for_large_records(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn waits_for_large_records(&self, peer: MemberIndex) -> bool {
         let peers = self
             .cluster
             .peers()

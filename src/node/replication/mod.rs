@@ -14,20 +14,20 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::base::id::{MemberIndex, NodeId};
-use crate::coordinator::handover::DeathVote;
-use crate::metrics::counters::Metrics;
-use crate::peer::link;
-use crate::peer::message::Message;
-use crate::peer::outbox::Outbox;
-use crate::peer::rate_limiter::PeerRateLimiter;
-use crate::peer::state::{DownReason, LinkState};
-use crate::peer::stream::BacklogLimits;
-use crate::peer::stream_receiver::StreamReceiver;
-use crate::ring::topology::MEMBERS_MAX;
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::time::Instant;
-use crate::storage::store::dependent_write::PeerFormats;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_coordinator::handover::DeathVote;
+use kvorum_metrics::counters::Metrics;
+use kvorum_peer::link;
+use kvorum_peer::message::Message;
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::rate_limiter::PeerRateLimiter;
+use kvorum_peer::state::{DownReason, LinkState};
+use kvorum_peer::stream::BacklogLimits;
+use kvorum_peer::stream_receiver::StreamReceiver;
+use kvorum_ring::topology::MEMBERS_MAX;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::time::Instant;
+use kvorum_storage::store::dependent_write::PeerFormats;
 
 use super::cluster::Cluster;
 use super::cluster::capabilities::{Capabilities, Capability};
@@ -187,8 +187,8 @@ impl Replication {
     }
 
     /// Whether all members, including unreachable ones, support [flush
-    /// markers](crate::storage::store::flush_marker).
-    pub(in crate::node) fn all_support_flush_markers(&self) -> bool {
+    /// markers](kvorum_storage::store::flush_marker).
+    pub(crate) fn all_support_flush_markers(&self) -> bool {
         let known = |peer| self.peers[usize::from(peer)].supports(Capability::FlushMarkers);
         self.cluster.peers().all(known)
     }

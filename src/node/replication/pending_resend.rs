@@ -3,11 +3,11 @@
 
 use tokio::sync::Notify;
 
-use crate::runtime::lock::Mutex;
+use kvorum_runtime::lock::Mutex;
 
 /// The resends that one peer is owed.
 #[derive(Debug, Default)]
-pub(in crate::node) struct PendingResend {
+pub(crate) struct PendingResend {
     requests: Mutex<ResendRequests>,
     wake: Notify,
 }
@@ -27,14 +27,14 @@ struct ResendRequests {
 
 /// The requests that one resend answers.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct ResendJob {
+pub(crate) struct ResendJob {
     last: u64,
     /// Whether all of them are for relays.
-    pub(in crate::node) is_relay: bool,
+    pub(crate) is_relay: bool,
     /// Whether nothing needs to be sent.
-    pub(in crate::node) is_waived: bool,
+    pub(crate) is_waived: bool,
     /// Whether any of them is older than the link.
-    pub(in crate::node) follows_outage: bool,
+    pub(crate) follows_outage: bool,
 }
 
 impl PendingResend {
@@ -44,7 +44,7 @@ impl PendingResend {
     }
 
     /// Requests a resend because of one event: a start, a gap, a lost link or a new coordinator.
-    pub(in crate::node) fn request(&self) {
+    pub(crate) fn request(&self) {
         self.update(|requests| {
             requests.last += 1;
             requests.last_event = requests.last;
@@ -52,13 +52,13 @@ impl PendingResend {
     }
 
     /// Requests a resend in place of a stream that has no link to the peer.
-    pub(in crate::node) fn request_relay(&self) {
+    pub(crate) fn request_relay(&self) {
         self.update(|requests| requests.last += 1);
     }
 
     /// There is a new link. A peer that `is_lossy` lacks more than a resend could bring, and has no
     /// readers.
-    pub(in crate::node) fn on_link_up(&self, is_lossy: bool) {
+    pub(crate) fn on_link_up(&self, is_lossy: bool) {
         self.update(|requests| {
             requests.last_unlinked = requests.last;
             requests.last_waived = if is_lossy { requests.last } else { 0 };
@@ -66,30 +66,30 @@ impl PendingResend {
     }
 
     /// This node has a new transaction that its author's stream did not bring.
-    pub(in crate::node) fn on_txn_outside_stream(&self) {
+    pub(crate) fn on_txn_outside_stream(&self) {
         self.requests.lock().has_new_txns = true;
     }
 
-    pub(in crate::node) fn take_new_txns(&self) -> bool {
+    pub(crate) fn take_new_txns(&self) -> bool {
         std::mem::take(&mut self.requests.lock().has_new_txns)
     }
 
     /// The number of the last request, for [`PendingResend::is_answered`].
-    pub(in crate::node) fn last_request(&self) -> u64 {
+    pub(crate) fn last_request(&self) -> u64 {
         self.requests.lock().last
     }
 
-    pub(in crate::node) fn is_answered(&self, request: u64) -> bool {
+    pub(crate) fn is_answered(&self, request: u64) -> bool {
         self.requests.lock().last_answered >= request
     }
 
     /// Waits for a request or a new link.
-    pub(in crate::node) async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         self.wake.notified().await;
     }
 
     /// The resend that is due, if any.
-    pub(in crate::node) fn due(&self) -> Option<ResendJob> {
+    pub(crate) fn due(&self) -> Option<ResendJob> {
         let ResendRequests { last, last_event, last_waived, last_unlinked, last_answered, .. } =
             *self.requests.lock();
         let (is_relay, is_waived) = (last_event <= last_answered, last <= last_waived);
@@ -98,7 +98,7 @@ impl PendingResend {
     }
 
     /// The peer has merged the transactions of `job`.
-    pub(in crate::node) fn finish(&self, job: ResendJob) {
+    pub(crate) fn finish(&self, job: ResendJob) {
         self.requests.lock().last_answered = job.last;
     }
 }

@@ -11,7 +11,7 @@
 //! sender, a receiver that may have lost data) all shared vnodes are compared, and the receiver
 //! reports when that is done.
 //!
-//! [`crate::anti_entropy::pending_sync`] decides which exchanges are needed, and when.
+//! [`kvorum_anti_entropy::pending_sync`] decides which exchanges are needed, and when.
 //!
 //! Invariants: the stream to a peer is either parked here or owned by the link's outbox, never
 //! both, and it moves under the lock of its acknowledgement waiters. This node acknowledges only
@@ -20,31 +20,30 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tracing::{info, warn};
-
-use crate::base::id::{MemberIndex, NodeId};
-use crate::membership::lineage::Lineage;
-use crate::node::cluster::capabilities::{Capabilities, Capability};
-use crate::node::cluster::handshake::HandshakeInfo;
-use crate::node::cluster::keyspace_summary::KeyspaceSummary;
-use crate::node::engine::Engine;
-use crate::peer::outbox::Outbox;
-use crate::peer::stream::{HoldMark, ReplicationLag, ReplicationStream, ResumeInfo};
+use crate::cluster::capabilities::{Capabilities, Capability};
+use crate::cluster::handshake::HandshakeInfo;
+use crate::cluster::keyspace_summary::KeyspaceSummary;
+use crate::engine::Engine;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_membership::lineage::Lineage;
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::stream::{HoldMark, ReplicationLag, ReplicationStream, ResumeInfo};
+use kvorum_runtime::{info, warn};
 
 use super::Replication;
 
 /// What this node said about itself in the current or pending handshake with a peer.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::node) struct AnnouncedState {
-    pub(in crate::node) start: u32,
+pub(crate) struct AnnouncedState {
+    pub(crate) start: u32,
     /// Whether it may have lost data, or stores no writes.
-    pub(in crate::node) is_lossy: bool,
-    pub(in crate::node) lineage: Lineage,
+    pub(crate) is_lossy: bool,
+    pub(crate) lineage: Lineage,
 }
 
 impl Replication {
     /// Builds this node's handshake for `peer`.
-    pub(in crate::node) fn handshake_for(
+    pub(crate) fn handshake_for(
         &self,
         peer: Option<MemberIndex>,
         engine: &Engine,
@@ -100,7 +99,7 @@ impl Replication {
     }
 
     /// The random number of the process of `node`, if that is this node or is linked.
-    pub(in crate::node) fn run_of(&self, node: NodeId) -> Option<u64> {
+    pub(crate) fn run_of(&self, node: NodeId) -> Option<u64> {
         if node == self.cluster.id() {
             return Some(self.run);
         }
@@ -109,12 +108,12 @@ impl Replication {
     }
 
     /// Whether the process that sent `handshake` was linked with an earlier process of this node.
-    pub(in crate::node) fn knows_earlier_run(&self, handshake: &HandshakeInfo) -> bool {
+    pub(crate) fn knows_earlier_run(&self, handshake: &HandshakeInfo) -> bool {
         ![0, self.run].contains(&handshake.known_run)
     }
 
     /// Looks at the stream to `peer`, with or without a link.
-    pub(in crate::node) fn read_stream<T>(
+    pub(crate) fn read_stream<T>(
         &self,
         peer: MemberIndex,
         read: impl FnOnce(&ReplicationStream) -> T,
@@ -127,7 +126,7 @@ impl Replication {
     }
 
     /// Holds the stream to `peer` until the last transactions have been resent.
-    pub(in crate::node) fn hold_stream_for_resend(&self, peer: MemberIndex) {
+    pub(crate) fn hold_stream_for_resend(&self, peer: MemberIndex) {
         let state = &self.peers[usize::from(peer)];
         match (&mut state.stream.lock().parked, state.outbox()) {
             (Some(parked), _) => parked.hold(),
@@ -137,7 +136,7 @@ impl Replication {
     }
 
     /// See [`ReplicationStream::release`].
-    pub(in crate::node) fn release_stream(&self, peer: MemberIndex, mark: HoldMark) {
+    pub(crate) fn release_stream(&self, peer: MemberIndex, mark: HoldMark) {
         let state = &self.peers[usize::from(peer)];
         match (&mut state.stream.lock().parked, state.outbox()) {
             (Some(parked), _) => parked.release(mark),
@@ -146,23 +145,23 @@ impl Replication {
     }
 
     /// Whether `peer` may lack a transaction that this node has.
-    pub(in crate::node) fn may_lack_txns(&self, peer: MemberIndex, engine: &Engine) -> bool {
+    pub(crate) fn may_lack_txns(&self, peer: MemberIndex, engine: &Engine) -> bool {
         engine.has_stored_txns() || self.pending_resend(peer).due().is_some()
     }
 
     /// What the handshake announced to `peer`.
-    pub(in crate::node) fn announced(&self, peer: MemberIndex) -> AnnouncedState {
+    pub(crate) fn announced(&self, peer: MemberIndex) -> AnnouncedState {
         *self.peers[usize::from(peer)].announced.lock()
     }
 
     /// Whether `peer` supports transactions; not assumed for a peer that was never linked.
-    pub(in crate::node) fn has_txns(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn has_txns(&self, peer: MemberIndex) -> bool {
         self.peers[usize::from(peer)].supports(Capability::Txns)
     }
 
     /// Resumes the stream to `peer` on a new link. A peer with an empty or outdated data directory
     /// detects that in the handshake, and reconnects as a node that has lost data.
-    pub(in crate::node) fn begin_stream(
+    pub(crate) fn begin_stream(
         &self,
         peer: MemberIndex,
         handshake: &HandshakeInfo,
@@ -198,7 +197,7 @@ impl Replication {
     }
 
     /// Parks the stream to `peer`, whose link has closed.
-    pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
+    pub(crate) fn end_stream(&self, peer: MemberIndex) {
         let state = &self.peers[usize::from(peer)];
         let mut stream = state.stream.lock();
         if let Some(link) = state.outbox.write().take() {
@@ -209,23 +208,23 @@ impl Replication {
 
     /// Records that the stream from `peer` resumes after write `after`. Returns whether there is a
     /// gap before it.
-    pub(in crate::node) fn on_resume(&self, peer: MemberIndex, after: u64, gap: bool) -> bool {
+    pub(crate) fn on_resume(&self, peer: MemberIndex, after: u64, gap: bool) -> bool {
         self.peers[usize::from(peer)].incoming.lock().on_resume(after, gap)
     }
 
     /// The position up to which the stream from `peer` is logged here, apart from gaps.
-    pub(in crate::node) fn received_from(&self, peer: MemberIndex) -> u64 {
+    pub(crate) fn received_from(&self, peer: MemberIndex) -> u64 {
         self.peers[usize::from(peer)].incoming.lock().resume_position().1
     }
 
     /// The position of the last write in the stream to `peer`, if that is linked.
-    pub(in crate::node) fn appended_for(&self, peer: MemberIndex) -> Option<u64> {
+    pub(crate) fn appended_for(&self, peer: MemberIndex) -> Option<u64> {
         self.outbox(peer)?.with_stream(|stream| stream.appended())
     }
 
     /// Records that `peer` has finished its exchanges with this node since its stream resumed at
     /// `after`.
-    pub(in crate::node) fn on_settled(&self, peer: MemberIndex, after: u64) {
+    pub(crate) fn on_settled(&self, peer: MemberIndex, after: u64) {
         if let Some(link) = self.outbox(peer) {
             link.with_stream(|stream| stream.on_gap_repaired(after));
         }
@@ -233,7 +232,7 @@ impl Replication {
 
     /// Whether an exchange with `peer` may start: usually once neither side has a backlog to
     /// resend, so that it finds only real differences.
-    pub(in crate::node) fn can_exchange(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn can_exchange(&self, peer: MemberIndex) -> bool {
         let node = self.cluster.routes.node(peer);
         let Some(has_delivered) = self.outbox(peer).map(|link| link.is_caught_up()) else {
             return false;
@@ -245,14 +244,14 @@ impl Replication {
 
     /// Whether `peer` has everything that it missed: the whole backlog, and the exchanges after any
     /// gap.
-    pub(in crate::node) fn has_caught_up(&self, peer: MemberIndex) -> bool {
+    pub(crate) fn has_caught_up(&self, peer: MemberIndex) -> bool {
         let has_all = |stream: &mut ReplicationStream| stream.is_caught_up() && !stream.has_gap();
         self.outbox(peer).and_then(|link| link.with_stream(has_all)) == Some(true)
     }
 
     /// Marks a gap in the stream to `peer` and closes the link. The next link tells the peer to run
     /// exchanges.
-    pub(in crate::node) fn break_stream(&self, peer: MemberIndex) {
+    pub(crate) fn break_stream(&self, peer: MemberIndex) {
         let state = &self.peers[usize::from(peer)];
         let mut stream = state.stream.lock();
         match (&mut stream.parked, state.outbox()) {
@@ -264,7 +263,7 @@ impl Replication {
 
     /// Drops backlogs that are too old, and updates the metrics. Returns the peers whose backlog
     /// was dropped since the last call.
-    pub(in crate::node) fn tick(&self) -> Vec<NodeId> {
+    pub(crate) fn tick(&self) -> Vec<NodeId> {
         let now = self.cluster.monotonic_now();
         let (mut bytes, mut with_gap) = (0, Vec::new());
         for peer in self.cluster.peers() {
@@ -310,20 +309,20 @@ impl Replication {
     }
 
     /// The round-trip time to a peer in another region; 0 for any other.
-    pub(in crate::node) fn round_trip_ms(&self, peer: MemberIndex) -> u64 {
+    pub(crate) fn round_trip_ms(&self, peer: MemberIndex) -> u64 {
         let links = self.running().filter(|_| self.cluster.routes.is_remote(peer));
         let counters = links.and_then(|links| links.counters(self.cluster.routes.node(peer)));
         counters.map_or(0, |counters| counters.round_trip_us.read() / 1_000)
     }
 
     /// The age of this node's oldest write that `peer` may lack.
-    pub(in crate::node) fn staleness_ms(&self, peer: MemberIndex) -> u64 {
+    pub(crate) fn staleness_ms(&self, peer: MemberIndex) -> u64 {
         let now = self.cluster.monotonic_now();
         self.read_stream(peer, |stream| stream.staleness_ms(now)).unwrap_or(0)
     }
 
     /// The replication lag of `peer` for the writes that this node coordinated.
-    pub fn lag_of(&self, peer: NodeId) -> ReplicationLag {
+    pub(crate) fn lag_of(&self, peer: NodeId) -> ReplicationLag {
         let Some(index) = self.cluster.routes.index(peer) else { return ReplicationLag::default() };
         let state = &self.peers[usize::from(index)];
         let now = self.cluster.monotonic_now();

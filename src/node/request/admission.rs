@@ -4,19 +4,19 @@
 //! Invariant: no request runs on its coordinator without [`QuorumCoordinator::admit`], its own or
 //! that of a [permit](super::permit) that covers it.
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::command::spec::error::EXEC_ABORT_PREFIX;
-use crate::command::spec::handler::AtomicCommand;
-use crate::command::spec::{ExecKind, Spec};
-use crate::coordinator::admission::{AdmissionError, RequestTraits};
-use crate::coordinator::quorum::{EffectiveQuorum, QuorumOverride};
-use crate::coordinator::sloppy_quorum::QuorumPlan;
-use crate::node::cluster::active_contracts::has_unnamed_keys;
-use crate::node::common::{Request, RequestOutcome, reply_error};
-use crate::node::engine::WriteError;
-use crate::resp::reply::Reply;
-use crate::runtime::task::block_in_place;
+use crate::cluster::active_contracts::has_unnamed_keys;
+use crate::common::{Request, RequestOutcome, reply_error};
+use crate::engine::WriteError;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
+use kvorum_command::spec::handler::AtomicCommand;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_coordinator::admission::{AdmissionError, RequestTraits};
+use kvorum_coordinator::quorum::{EffectiveQuorum, QuorumOverride};
+use kvorum_coordinator::sloppy_quorum::QuorumPlan;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::block_in_place;
 
 use super::quorum::QuorumCoordinator;
 use super::txn::busy_script::is_script;
@@ -155,7 +155,7 @@ impl QuorumCoordinator {
     }
 
     /// Marks the data directory before it first acknowledges a write alone: see
-    /// [`crate::membership::resume_points`].
+    /// [`kvorum_membership::resume_points`].
     fn record_sole_copies(&self) -> Result<(), Rejection> {
         let state = &self.engine.node_state;
         if state.has_sole_copies() {

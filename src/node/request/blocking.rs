@@ -13,7 +13,7 @@
 //!
 //! Invariants: a blocked request can be repeated, so it can be moved to another node. It enters
 //! the queues before its keys are read for the last time, so no change is missed
-//! ([`crate::coordinator::blocked_queue`]). A wait ends only by its reply, or by its session or
+//! ([`kvorum_coordinator::blocked_queue`]). A wait ends only by its reply, or by its session or
 //! link: the coordinator's only timer wakes consumers that claim idle entries.
 
 use std::cell::Cell;
@@ -23,28 +23,29 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::local::LocalExecutor;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
-use crate::command::spec::stream_layout::StreamReadLayout;
-use crate::command::stream::read::{
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::common::blocked_clients::{BlockedAt, BlockedClient};
+use crate::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::slab::SlabKey;
+use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::pubsub::monitor::RequestOrigin;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_base::unlikely;
+use kvorum_command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
+use kvorum_command::spec::stream_layout::StreamReadLayout;
+use kvorum_command::stream::read::{
     awaited_idle_ms, awaited_ids, is_group_ready, last_entry_id, longest_idle_ms, pinned_id,
     relative_ids,
 };
-use crate::command::txn::specs::is_wake_up;
-use crate::coordinator::blocked_queue::{KeyDemand, UnblockReason, WaitCondition};
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::blocked_clients::{BlockedAt, BlockedClient};
-use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::slab::SlabKey;
-use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::peer::message::{FwdStatus, Message};
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::time::{Instant, sleep};
-use crate::value::stream::id::StreamId;
-use crate::value::view::KeyReader;
+use kvorum_command::txn::specs::is_wake_up;
+use kvorum_coordinator::blocked_queue::{KeyDemand, UnblockReason, WaitCondition};
+use kvorum_peer::message::{FwdStatus, Message};
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::view::KeyReader;
 
 use super::inflight::Inflight;
 use super::invoke::run_keyless;
@@ -160,7 +161,7 @@ impl Router {
     /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
     /// next command sees their effects.
     #[inline]
-    pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
+    pub(crate) fn serve_blocked_clients(&self, batch: &mut Batch) {
         if unlikely!(
             !batch.ready_keys.is_empty() || self.local.blocked.is_due.load(Ordering::Relaxed)
         ) {
@@ -283,7 +284,7 @@ impl Router {
 
     /// Periodic work: resends endings that peers may have missed, reroutes requests blocked on the
     /// wrong node, and retries reads whose coordinator is lost.
-    pub(in crate::node) fn poll_blocked(&self, batch: &mut Batch) {
+    pub(crate) fn poll_blocked(&self, batch: &mut Batch) {
         self.forwarder.inflight.resend_endings(batch);
         self.retry_unserved(batch);
         self.retry_lost_reads(batch);
@@ -412,7 +413,7 @@ impl Executor {
 
     /// At shutdown, returns the requests of other nodes' clients for rerouting. Waits briefly for
     /// those nodes to confirm, because the goodbye, sent on another connection, closes the links.
-    pub(in crate::node) async fn release_blocked(&self) {
+    pub(crate) async fn release_blocked(&self) {
         let mut batch = self.batch();
         self.begin(&mut batch);
         let from_peers = |blocked: &BlockedClient| matches!(blocked.reply_to, ReplyTo::Peer { .. });

@@ -11,11 +11,10 @@
 
 use std::sync::Arc;
 
-use tracing::error;
-
-use crate::node::common::batch::Batch;
-use crate::runtime::task::spawn;
-use crate::storage::log::LogError;
+use crate::common::batch::Batch;
+use kvorum_runtime::error;
+use kvorum_runtime::task::spawn;
+use kvorum_storage::log::LogError;
 
 use super::Executor;
 
@@ -41,7 +40,7 @@ impl Executor {
     }
 
     /// The same on a blocking thread.
-    pub(in crate::node) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
+    pub(crate) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
         self.finish_commands(batch);
         if let Some(log) = self.engine.log.as_ref().filter(|_| self.local.scope.is_none()) {
             self.engine.store.spill_if_needed(batch.now);
@@ -73,7 +72,7 @@ impl Executor {
     }
 
     /// Commits a batch in a new task, for callers that cannot wait.
-    pub(in crate::node) fn spawn_commit(self: &Arc<Executor>, mut batch: Batch) {
+    pub(crate) fn spawn_commit(self: &Arc<Executor>, mut batch: Batch) {
         let node = self.clone();
         spawn(async move {
             // On failure, link events and deadlines complete the waiting requests.

@@ -8,11 +8,11 @@
 //! peers. A shorter wait would only turn more writes uncertain.
 
 use super::local::LocalExecutor;
-use crate::base::time::MonotonicMs;
-use crate::command::spec::ExecKind;
-use crate::command::spec::handler::{AdminCommand, PeerQuery};
-use crate::node::common::Request;
-use crate::node::common::batch::Batch;
+use crate::common::Request;
+use crate::common::batch::Batch;
+use kvorum_base::time::MonotonicMs;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::handler::{AdminCommand, PeerQuery};
 
 /// Timeout for one node's part of KV.DIVERGENCE or KV.REPORT, which may walk all of its vnodes.
 const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;

@@ -7,13 +7,13 @@
 
 use std::time::Duration;
 
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::base::id::VnodeId;
-use crate::node::cluster::Cluster;
-use crate::node::common::batch::Batch;
-use crate::ring::database::name_of;
-use crate::runtime::time::sleep;
-use crate::storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
+use crate::cluster::Cluster;
+use crate::common::batch::Batch;
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_base::id::VnodeId;
+use kvorum_ring::database::name_of;
+use kvorum_runtime::time::sleep;
+use kvorum_storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
 
 use super::Executor;
 use super::quorum::QuorumCoordinator;
@@ -29,14 +29,14 @@ const STEP_PAUSE: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The keys to evict so that full peers get room.
-pub(in crate::node) struct PeerExcess {
+pub(crate) struct PeerExcess {
     vnodes: Vec<VnodeId>,
     key_count: usize,
 }
 
 impl PeerExcess {
     /// Divides it into steps, between which clients can be served.
-    pub(in crate::node) fn steps(&self) -> impl Iterator<Item = PeerExcess> {
+    pub(crate) fn steps(&self) -> impl Iterator<Item = PeerExcess> {
         (0..self.key_count.min(VICTIMS_MAX)).step_by(BACKLOG_STEP).map(|done| PeerExcess {
             vnodes: self.vnodes.clone(),
             key_count: BACKLOG_STEP.min(self.key_count - done),
@@ -46,7 +46,7 @@ impl PeerExcess {
 
 impl Executor {
     /// Evicts the backlogs of the node's own store, forever.
-    pub(in crate::node) async fn eviction_loop(&self) {
+    pub(crate) async fn eviction_loop(&self) {
         let (mut batch, mut has_evicted) = (self.batch(), false);
         loop {
             sleep(if has_evicted { STEP_PAUSE } else { POLL_INTERVAL }).await;
@@ -65,7 +65,7 @@ impl Executor {
 impl QuorumCoordinator {
     /// Evicts keys while the store holds too much. Returns whether it evicted any.
     #[inline]
-    pub(in crate::node) fn evict_if_needed(&self, batch: &mut Batch) -> bool {
+    pub(crate) fn evict_if_needed(&self, batch: &mut Batch) -> bool {
         self.engine.store.needs_eviction() && self.evict(batch)
     }
 
@@ -78,7 +78,7 @@ impl QuorumCoordinator {
     }
 
     /// Evicts one step of the store's backlog. Returns whether it evicted any key.
-    pub(in crate::node) fn evict_backlog(&self, batch: &mut Batch) -> bool {
+    pub(crate) fn evict_backlog(&self, batch: &mut Batch) -> bool {
         let mut left = BACKLOG_STEP;
         self.evict_each(batch, |batch, policy_of| {
             left = left.checked_sub(1).filter(|_| self.engine.store.has_eviction_backlog())?;
@@ -87,7 +87,7 @@ impl QuorumCoordinator {
     }
 
     /// What this store must evict now for the peers in the node's `cluster`. Call periodically.
-    pub(in crate::node) fn poll_peer_excess(&self, cluster: &Cluster) -> Option<PeerExcess> {
+    pub(crate) fn poll_peer_excess(&self, cluster: &Cluster) -> Option<PeerExcess> {
         let store = &self.engine.store;
         let shared = store.has_eviction_limit().then(|| cluster.vnodes_of_full_peers());
         let is_shared = |vnode: &VnodeId| shared.as_ref().is_some_and(|all| all.contains(vnode));
@@ -99,7 +99,7 @@ impl QuorumCoordinator {
     }
 
     /// Evicts `excess`, as far as the policies allow.
-    pub(in crate::node) fn evict_for_peers(&self, batch: &mut Batch, excess: &PeerExcess) {
+    pub(crate) fn evict_for_peers(&self, batch: &mut Batch, excess: &PeerExcess) {
         let (store, mut left, mut victims) = (&self.engine.store, excess.key_count, Vec::new());
         self.evict_each(batch, |batch, policy_of| {
             left = left.checked_sub(1)?;
@@ -142,7 +142,7 @@ impl QuorumCoordinator {
     }
 
     /// Whether this node decides which keys of `vnode` are evicted.
-    pub(in crate::node) fn evicts_from(&self, vnode: VnodeId) -> bool {
+    pub(crate) fn evicts_from(&self, vnode: VnodeId) -> bool {
         let routes = &self.cluster.routes;
         routes.route(vnode).coordinator == Some(routes.me())
             && routes.is_serving(vnode, routes.me())

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::base::hash::Digest;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::Dot;
-use crate::coordinator::reachability::Reachability;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::{Request, Submitted};
-use crate::ring::database::name_of;
-use crate::ring::slot::slot_of;
-use crate::storage::store::cold_read::Tier;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::{Request, Submitted};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::Dot;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_ring::database::name_of;
+use kvorum_ring::slot::slot_of;
+use kvorum_storage::store::cold_read::Tier;
 
 use super::Executor;
 use super::router::Router;

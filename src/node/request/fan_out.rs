@@ -11,27 +11,27 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::command::args::scan::{ScanArgs, ScanCursor};
-use crate::command::spec::ReplyMerge;
-use crate::command::spec::handler::FanOutCommand;
-use crate::coordinator::admission::AdmissionError;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::coordinator::reachability::check_quorum;
-use crate::coordinator::replica_set::Coordination;
-use crate::coordinator::sloppy_quorum::QuorumPlan;
-use crate::node::common::batch::{Batch, CommandRecords, ReplyTo, TakeReplyTo};
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
-use crate::node::request::run_detached;
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
-use crate::ring::layout::Layout;
-use crate::runtime::task::block_in_place;
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::mutation::Mutation;
-use crate::value::view::KeyReader;
+use crate::common::batch::{Batch, CommandRecords, ReplyTo, TakeReplyTo};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::request::run_detached;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_command::args::scan::{ScanArgs, ScanCursor};
+use kvorum_command::spec::ReplyMerge;
+use kvorum_command::spec::handler::FanOutCommand;
+use kvorum_coordinator::admission::AdmissionError;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_coordinator::reachability::check_quorum;
+use kvorum_coordinator::replica_set::Coordination;
+use kvorum_coordinator::sloppy_quorum::QuorumPlan;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_ring::layout::Layout;
+use kvorum_runtime::task::block_in_place;
+use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::view::KeyReader;
 
 use super::quorum::QuorumCoordinator;
 use super::router::Router;
@@ -196,7 +196,7 @@ impl Router {
     }
 
     /// Runs the part of this node, which serves `vnodes`.
-    pub(in crate::node) fn run_vnode_part(
+    pub(crate) fn run_vnode_part(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,

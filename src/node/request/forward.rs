@@ -13,30 +13,30 @@ use std::sync::atomic::Ordering;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::limits::FORWARD_SIZE_MAX;
-use crate::base::time::MonotonicMs;
-use crate::base::wire::{Cursor, WireWrite};
-use crate::command::spec::handler::{AdminCommand, PeerQuery};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::lookup_internal;
-use crate::coordinator::admission::AdmissionError;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::metrics::counters::Metrics;
-use crate::node::cluster::Cluster;
-use crate::node::common::batch::{Batch, REPLY_TOO_LONG, ReplyTo, TakeReplyTo};
-use crate::node::common::blocked_clients::BlockedAt;
-use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
-use crate::node::common::held_output::LeaderForward;
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::script_cache::PeerLookup;
-use crate::node::common::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::node::replication::Replication;
-use crate::peer::message::{ForwardMode, ForwardOptions, FwdStatus, Message};
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::scanner::{RequestLimits, RequestScanner};
-use crate::ring::database::Database;
+use crate::cluster::Cluster;
+use crate::common::batch::{Batch, REPLY_TOO_LONG, ReplyTo, TakeReplyTo};
+use crate::common::blocked_clients::BlockedAt;
+use crate::common::forwarded_request::{ForwardedRequest, RemoteBlock};
+use crate::common::held_output::LeaderForward;
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::script_cache::PeerLookup;
+use crate::common::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::pubsub::monitor::RequestOrigin;
+use crate::replication::Replication;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::limits::FORWARD_SIZE_MAX;
+use kvorum_base::time::MonotonicMs;
+use kvorum_base::wire::{Cursor, WireWrite};
+use kvorum_command::spec::handler::{AdminCommand, PeerQuery};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::lookup_internal;
+use kvorum_coordinator::admission::AdmissionError;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_metrics::counters::Metrics;
+use kvorum_peer::message::{ForwardMode, ForwardOptions, FwdStatus, Message};
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::scanner::{RequestLimits, RequestScanner};
+use kvorum_ring::database::Database;
 
 use super::Executor;
 use super::blocking::FOREVER;
@@ -61,14 +61,14 @@ const TOO_LATE_REPLY: &[u8] =
 const LONG_MS_MAX: u64 = 3_600_000;
 
 /// A request that a peer has forwarded to this node.
-pub(in crate::node) struct IncomingForward<'a> {
-    pub(in crate::node) peer: MemberIndex,
-    pub(in crate::node) id: u64,
-    pub(in crate::node) options: ForwardOptions,
+pub(crate) struct IncomingForward<'a> {
+    pub(crate) peer: MemberIndex,
+    pub(crate) id: u64,
+    pub(crate) options: ForwardOptions,
     /// The time that the sender had left for routing it.
-    pub(in crate::node) deadline_ms: u32,
+    pub(crate) deadline_ms: u32,
     /// The request in RESP.
-    pub(in crate::node) request: &'a [u8],
+    pub(crate) request: &'a [u8],
 }
 
 impl IncomingForward<'_> {
@@ -127,7 +127,7 @@ fn encode_request(args: &[&[u8]], out: &mut bytes::BytesMut) {
 }
 
 /// The first argument of an encoded request, which is usually its key, without a full parse.
-pub(in crate::node) fn peek_key(request: &[u8]) -> Option<&[u8]> {
+pub(crate) fn peek_key(request: &[u8]) -> Option<&[u8]> {
     // `*3\r\n$3\r\nSET\r\n$5\r\nmykey\r\n…`
     let mut lines = request.split(|&byte| byte == b'\n').skip(3);
     let length = std::str::from_utf8(lines.next()?.get(1..)?).ok()?.trim_end().parse().ok()?;
@@ -195,7 +195,7 @@ pub(super) fn with_decoded(
 }
 
 /// Sends requests to the nodes that run them.
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     pub(super) cluster: Arc<Cluster>,
     pub(super) replication: Arc<Replication>,
     pub(super) metrics: Arc<Metrics>,
@@ -323,7 +323,7 @@ impl Forwarder {
     }
 
     /// Forwards the part of a fan-out request that covers `vnodes`.
-    pub(in crate::node) fn forward_vnode_part(
+    pub(crate) fn forward_vnode_part(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
@@ -362,7 +362,7 @@ impl Forwarder {
 impl Executor {
     /// Runs a request that a peer has forwarded, and replies now or later. `scanner` and `reply`
     /// are reusable buffers.
-    pub(in crate::node) fn on_forward(
+    pub(crate) fn on_forward(
         &self,
         batch: &mut Batch,
         forward: &IncomingForward<'_>,

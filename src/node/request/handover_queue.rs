@@ -1,6 +1,6 @@
 //! Queues requests while the coordinator changes.
 //!
-//! A returning node ([`crate::coordinator::handover`]) queues forwarded requests until all peers
+//! A returning node ([`kvorum_coordinator::handover`]) queues forwarded requests until all peers
 //! have stepped back. A node that shuts down queues its clients' requests until its writes have
 //! been sent and its peers notified. When a coordinator dies, the nodes that forward to it queue
 //! new requests until it is back or replaced. No client gets an error for this, and no request runs
@@ -9,7 +9,7 @@
 //! A new topology can name another coordinator for the main ring while the old one is alive, and
 //! nodes apply it at different times. So each node *pauses* requests while it switches, until the
 //! old coordinator has switched too and its last writes have arrived
-//! ([`crate::node::topology::apply`]).
+//! ([`crate::topology::apply`]).
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -17,22 +17,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{mem, ptr};
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
-use crate::coordinator::blocked_queue::UnblockReason;
-use crate::node::cluster::Cluster;
-use crate::node::cluster::handover::StatusMessage;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
-use crate::node::common::blocked_clients::BlockedAt;
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::{OwnedRequest, RequestOutcome, VnodeRequest};
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::peer::message::{ForwardMode, FwdStatus};
-use crate::resp::reply::Reply;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
-use crate::runtime::time::{Instant, sleep};
+use crate::cluster::Cluster;
+use crate::cluster::handover::StatusMessage;
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
+use crate::common::blocked_clients::BlockedAt;
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::{OwnedRequest, RequestOutcome, VnodeRequest};
+use crate::pubsub::monitor::RequestOrigin;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_base::unlikely;
+use kvorum_coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
+use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_peer::message::{ForwardMode, FwdStatus};
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::{Instant, sleep};
 
 use super::blocking::reply_unblocked;
 use super::router::Router;
@@ -58,7 +59,7 @@ struct QueuedRequest {
 
 /// The requests that wait for a coordinator handover.
 #[derive(Debug, Default)]
-pub(in crate::node) struct HandoverQueue {
+pub(crate) struct HandoverQueue {
     /// In arrival order.
     queue: Mutex<VecDeque<QueuedRequest>>,
     /// The vnodes with requests that wait for an unreachable coordinator. Locked after `queue`.
@@ -112,14 +113,14 @@ impl HandoverQueue {
     }
 
     /// Queues requests until [`Executor::resume`].
-    pub(in crate::node) fn pause(&self) {
+    pub(crate) fn pause(&self) {
         self.is_paused.store(true, Ordering::Release);
     }
 }
 
 impl Router {
     /// Queues a request during a standby, shutdown or pause; otherwise hands `reply_to` back.
-    pub(in crate::node) fn try_queue(
+    pub(crate) fn try_queue(
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
@@ -231,7 +232,7 @@ impl Router {
     }
 
     /// Runs a forwarded request, forwards it again, or queues it until the coordinator is known.
-    pub(in crate::node) fn execute_for_peer(
+    pub(crate) fn execute_for_peer(
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
@@ -304,7 +305,7 @@ impl Router {
 
     /// Checks whether this node is still waiting for a peer, and runs or times out the queued
     /// requests.
-    pub(in crate::node) fn poll_handover_queue(&self, batch: &mut Batch) {
+    pub(crate) fn poll_handover_queue(&self, batch: &mut Batch) {
         if self.cluster.is_on_standby() {
             let others = self.cluster.pending_step_backs();
             if others.is_empty() {
@@ -334,7 +335,7 @@ impl Router {
     }
 
     /// Handles a `peer` that has stepped back or disconnected.
-    pub(in crate::node) fn on_stepped_back(&self, batch: &mut Batch, peer: MemberIndex) {
+    pub(crate) fn on_stepped_back(&self, batch: &mut Batch, peer: MemberIndex) {
         if self.cluster.on_stepped_back(peer) {
             self.resume_coordinating(batch);
         }
@@ -342,7 +343,7 @@ impl Router {
 
     /// Handles a `peer` that accepts no more writes from the `lost` members, or has disconnected,
     /// so that these may be replaced.
-    pub(in crate::node) fn on_unfollowed(
+    pub(crate) fn on_unfollowed(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
@@ -406,7 +407,7 @@ impl Router {
 
 impl Executor {
     /// Runs the requests that were queued during the pause, in order, and ends it.
-    pub(in crate::node) fn resume(self: &Arc<Self>) {
+    pub(crate) fn resume(self: &Arc<Self>) {
         if !self.router.handover.is_paused() {
             return;
         }
@@ -423,7 +424,7 @@ impl Executor {
     }
 
     /// Waits until the writes of all batches started so far are in the replication streams.
-    pub(in crate::node) async fn wait_for_earlier_batches(&self) {
+    pub(crate) async fn wait_for_earlier_batches(&self) {
         let mut before = loop {
             match self.grace_periods.start_grace_period() {
                 Some(before) => break before,
@@ -436,7 +437,7 @@ impl Executor {
     }
 
     /// Waits until all requests started so far have finished.
-    pub(in crate::node) async fn wait_for_earlier_requests(&self) {
+    pub(crate) async fn wait_for_earlier_requests(&self) {
         self.wait_for_earlier_batches().await;
         let mut writes = self.inflight.pending_writes.lock().keys_where(|_| true);
         let mut operations = self.coordinator.operations.0.lock().keys_where(|_| true);
@@ -449,7 +450,7 @@ impl Executor {
 
     /// Steps back for `peer`, which coordinates again: notifies it once no batch that started
     /// before is still running here.
-    pub(in crate::node) fn step_back(self: &Arc<Self>, peer: MemberIndex) {
+    pub(crate) fn step_back(self: &Arc<Self>, peer: MemberIndex) {
         let node = self.clone();
         spawn(async move {
             node.wait_for_earlier_batches().await;
@@ -460,7 +461,7 @@ impl Executor {
     }
 
     /// Hands coordination over to the peers at shutdown, ordered after all of this node's writes.
-    pub(in crate::node) async fn leave(&self) {
+    pub(crate) async fn leave(&self) {
         if self.cluster.routes.members() < 2 {
             return;
         }

@@ -7,21 +7,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smallvec::SmallVec;
 
-use crate::base::id::MemberIndex;
-use crate::base::time::MonotonicMs;
-use crate::coordinator::tally::{AckTally, TallyOutcome};
-use crate::metrics::counters::Metrics;
-use crate::node::common::batch::{
+use crate::common::batch::{
     AckWaiter, Batch, PendingWrite, REPLY_TOO_LONG, REUSED_SIZE_MAX, ReplyTo,
 };
-use crate::node::common::forwarded_request::ForwardedRequest;
-use crate::node::common::held_output::{LeaderForward, WaitingRequest};
-use crate::node::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
-use crate::node::common::slab::{Slab, SlabKey};
-use crate::node::replication::ack_waiters::{AckOutcomes, AckTarget};
-use crate::peer::frame::MessageBatch;
-use crate::peer::message::{FwdStatus, Message};
-use crate::runtime::lock::Mutex;
+use crate::common::forwarded_request::ForwardedRequest;
+use crate::common::held_output::{LeaderForward, WaitingRequest};
+use crate::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
+use crate::common::slab::{Slab, SlabKey};
+use crate::replication::ack_waiters::{AckOutcomes, AckTarget};
+use kvorum_base::id::MemberIndex;
+use kvorum_base::time::MonotonicMs;
+use kvorum_base::unlikely;
+use kvorum_coordinator::tally::{AckTally, TallyOutcome};
+use kvorum_metrics::counters::Metrics;
+use kvorum_peer::frame::MessageBatch;
+use kvorum_peer::message::{FwdStatus, Message};
+use kvorum_runtime::lock::Mutex;
 
 use super::Executor;
 use super::forward::Forwarder;
@@ -32,9 +33,9 @@ const QUEUE_MS_MAX: u64 = 60_000;
 
 /// The tables of pending writes and forwarded requests.
 #[derive(Debug)]
-pub(in crate::node) struct Inflight {
-    pub(in crate::node) pending_writes: Mutex<Slab<PendingWrite>>,
-    pub(in crate::node) forwards: Mutex<Slab<ForwardedRequest>>,
+pub(crate) struct Inflight {
+    pub(crate) pending_writes: Mutex<Slab<PendingWrite>>,
+    pub(crate) forwards: Mutex<Slab<ForwardedRequest>>,
     /// Whether forwarding of writes has stopped. Accessed under the lock of `forwards`.
     pub(super) is_leaving: AtomicBool,
     metrics: Arc<Metrics>,
@@ -166,7 +167,7 @@ impl Inflight {
     }
 
     /// The local client whose forwarded request has the id encoded in `number`, if any.
-    pub(in crate::node) fn client_of_forward(
+    pub(crate) fn client_of_forward(
         &self,
         batch: &Batch,
         number: &[u8],
@@ -268,7 +269,7 @@ impl QuorumCoordinator {
 
     /// Handles an acknowledgement of the stream up to `upto`, except for `except`. Returns whether
     /// `peer` has now caught up.
-    pub(in crate::node) fn on_replication_ack(
+    pub(crate) fn on_replication_ack(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
@@ -301,7 +302,7 @@ impl QuorumCoordinator {
 
     /// Times out requests that wait for a silent peer. Requests in a long queue that is making
     /// progress keep waiting.
-    pub(in crate::node) fn expire_inflight(&self, batch: &mut Batch) {
+    pub(crate) fn expire_inflight(&self, batch: &mut Batch) {
         let now = batch.monotonic;
         let mut late =
             self.inflight.pending_writes.lock().keys_where(|write| write.deadline <= now);
@@ -338,7 +339,7 @@ impl QuorumCoordinator {
 
 impl Executor {
     /// Handles the reply to a forwarded request.
-    pub(in crate::node) fn on_forward_reply(
+    pub(crate) fn on_forward_reply(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
@@ -361,7 +362,7 @@ impl Executor {
 
     /// Discards the batch's output after a WAL failure. Clients of other connections get an
     /// UNCERTAIN reply, and peers receive what they miss in the next exchange.
-    pub(in crate::node) fn abandon(&self, batch: &mut Batch) {
+    pub(crate) fn abandon(&self, batch: &mut Batch) {
         batch.hit_stats.flush_to(&self.metrics);
         for write in std::mem::take(&mut batch.pending_writes) {
             batch.complete(write.reply_to, FwdStatus::Uncertain, not_logged_reply());
@@ -408,7 +409,7 @@ impl Executor {
     }
 
     /// Fails or retries everything that waits for `peer`, whose link has closed.
-    pub(in crate::node) fn on_stream_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+    pub(crate) fn on_stream_lost(&self, batch: &mut Batch, peer: MemberIndex) {
         let lost = self.replication.take_waiters(peer);
         self.coordinator.on_acks_lost(batch, peer, &lost);
         self.inflight.on_forwards_lost(batch, peer);
@@ -419,7 +420,7 @@ impl Executor {
 impl Forwarder {
     /// Stops or resumes the forwarding of writes. Returns whether it is stopped and all forwarded
     /// writes are answered, except those blocked on a key.
-    pub(in crate::node) fn set_leaving(&self, is_parting: bool) -> bool {
+    pub(crate) fn set_leaving(&self, is_parting: bool) -> bool {
         let forwards = self.inflight.forwards.lock();
         self.inflight.is_leaving.store(is_parting, Ordering::Relaxed);
         is_parting && forwards.keys_where(|one| one.writes && one.remote_block.is_none()).is_empty()

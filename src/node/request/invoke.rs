@@ -7,17 +7,17 @@ use smallvec::SmallVec;
 
 use super::group::slot_locks::wanted_slots;
 use super::local::LocalExecutor;
-use crate::base::events::EventClass;
-use crate::base::time::UnixMs;
-use crate::command::spec::event::{KeyEvents, KeyMutation};
-use crate::command::spec::fast_path::{FastPath, reply_string};
-use crate::command::spec::{CommandContext, ExecKind, Spec};
-use crate::node::common::batch::Batch;
-use crate::node::common::hit_stats::CountingViews;
-use crate::node::common::{ColdKeys, Request, VnodeRequest, locked_out};
-use crate::resp::reply::Reply;
-use crate::storage::store::vnode_read::VnodeRead;
-use crate::value::view::{KeyReader, KeyView};
+use crate::common::batch::Batch;
+use crate::common::hit_stats::CountingViews;
+use crate::common::{ColdKeys, Request, VnodeRequest, locked_out};
+use kvorum_base::events::EventClass;
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::event::{KeyEvents, KeyMutation};
+use kvorum_command::spec::fast_path::{FastPath, reply_string};
+use kvorum_command::spec::{CommandContext, ExecKind, Spec};
+use kvorum_resp::reply::Reply;
+use kvorum_storage::store::vnode_read::VnodeRead;
+use kvorum_value::view::{KeyReader, KeyView};
 
 /// One call of a command's handler, and the effects that it requests.
 pub(super) struct Invocation<'a> {

@@ -4,20 +4,20 @@
 
 use std::sync::Arc;
 
-use crate::base::id::VnodeId;
-use crate::command::spec::ExecKind;
-use crate::command::spec::fast_path::FastPath;
-use crate::node::access::AccessControl;
-use crate::node::cluster::Cluster;
-use crate::node::common::batch::Batch;
-use crate::node::common::blocked_clients::BlockedClients;
-use crate::node::common::expired_events::ExpiredEvents;
-use crate::node::common::{ColdKeys, Request, VnodeRequest};
-use crate::node::engine::Engine;
-use crate::node::pubsub::PubSub;
-use crate::resp::reply::Reply;
-use crate::ring::slot::slot_of;
-use crate::runtime::lock::Mutex;
+use crate::access::AccessControl;
+use crate::cluster::Cluster;
+use crate::common::batch::Batch;
+use crate::common::blocked_clients::BlockedClients;
+use crate::common::expired_events::ExpiredEvents;
+use crate::common::{ColdKeys, Request, VnodeRequest};
+use crate::engine::Engine;
+use crate::pubsub::PubSub;
+use kvorum_base::id::VnodeId;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::fast_path::FastPath;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::slot::slot_of;
+use kvorum_runtime::lock::Mutex;
 
 use super::group::GroupScope;
 use super::multi_key::MultiKeyCommand;
@@ -26,8 +26,8 @@ use super::txn::loads_on_demand;
 use super::txn::script::Scripting;
 
 /// Runs requests on the store of this node, or of one `linear` group.
-pub(crate) struct LocalExecutor {
-    pub(in crate::node) access: Arc<AccessControl>,
+pub struct LocalExecutor {
+    pub(crate) access: Arc<AccessControl>,
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) pubsub: Arc<PubSub>,
@@ -35,15 +35,15 @@ pub(crate) struct LocalExecutor {
     /// Requests that wait for a disk read or for backpressure to ease.
     pub(super) parked: ColdRequests,
     /// Clients blocked on a key.
-    pub(in crate::node) blocked: Arc<BlockedClients>,
+    pub(crate) blocked: Arc<BlockedClients>,
     /// Lua scripts and function libraries.
-    pub(crate) scripting: Scripting,
+    pub scripting: Scripting,
     /// Held by a transaction that may touch any key, and to wait for one vnode while holding another.
     pub(super) exclusive_txn: Mutex<()>,
     /// Tracks which expiries have been announced.
-    pub(in crate::node) expired_events: Arc<ExpiredEvents>,
+    pub(crate) expired_events: Arc<ExpiredEvents>,
     /// Set if the store is a group's.
-    pub(in crate::node) scope: Option<GroupScope>,
+    pub(crate) scope: Option<GroupScope>,
 }
 
 impl LocalExecutor {

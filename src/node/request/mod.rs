@@ -8,19 +8,19 @@
 //! Each part calls only those to its right. Its weak `executor` is for the tasks that it spawns,
 //! which begin and commit batches of their own.
 
-pub(crate) mod admission;
+pub mod admission;
 mod blocking;
 mod commit;
 mod deadline;
 mod eviction;
-pub(crate) mod explain;
-pub(crate) mod fan_out;
+pub mod explain;
+pub mod fan_out;
 pub(super) mod forward;
-pub(crate) mod group;
+pub mod group;
 mod handover_queue;
 mod inflight;
 mod invoke;
-pub(crate) mod local;
+pub mod local;
 mod multi_key;
 mod offload;
 mod parked;
@@ -28,11 +28,11 @@ mod peer_report;
 mod permit;
 pub mod quorum;
 pub(super) mod replica;
-pub(crate) mod router;
-pub(crate) mod run;
+pub mod router;
+pub mod run;
 mod scan;
 pub(super) mod shard;
-pub(crate) mod slot_keys;
+pub mod slot_keys;
 mod slowlog;
 pub mod txn;
 mod waitaof;
@@ -44,9 +44,9 @@ pub use txn::function_library as library;
 
 use std::sync::{Arc, OnceLock};
 
-use crate::metrics::counters::Metrics;
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::lock::Mutex;
+use kvorum_metrics::counters::Metrics;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::lock::Mutex;
 
 use self::forward::Forwarder;
 use self::group::LinearGroups;
@@ -73,25 +73,29 @@ use quorum::key_order::KeyQueues;
 use txn::script::Scripting;
 
 /// Owns the parts of the request path, begins and commits batches, and runs the timers.
-pub(crate) struct Executor {
+pub struct Executor {
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) replication: Arc<Replication>,
     pub(super) pubsub: Arc<PubSub>,
     pub(super) metrics: Arc<Metrics>,
-    pub(crate) router: Router,
-    pub(crate) forwarder: Arc<Forwarder>,
-    pub(crate) coordinator: Arc<QuorumCoordinator>,
+    /// Decides where and when a request runs.
+    pub router: Router,
+    /// Sends requests to their coordinators.
+    pub forwarder: Arc<Forwarder>,
+    /// Runs the requests that this node coordinates.
+    pub coordinator: Arc<QuorumCoordinator>,
     pub(super) receiver: Arc<ReplicaReceiver>,
-    pub(crate) local: Arc<LocalExecutor>,
+    /// Runs commands on the local store.
+    pub local: Arc<LocalExecutor>,
     /// Requests that wait for peers.
     pub(super) inflight: Arc<Inflight>,
     /// The groups of level `linear`, each of which has an executor of its own.
-    pub(crate) groups: Arc<LinearGroups>,
+    pub groups: Arc<LinearGroups>,
     /// Writes this node's part of KV.REPORT.
     report_source: OnceLock<peer_report::ReportSource>,
     /// Tracks the batches whose writes may not be in the replication streams yet.
-    pub(in crate::node) grace_periods: Arc<GracePeriods>,
+    pub(crate) grace_periods: Arc<GracePeriods>,
 }
 
 impl Executor {
@@ -193,26 +197,25 @@ impl Executor {
     }
 
     /// Creates a batch for a background task.
-    pub(crate) fn batch(&self) -> Batch {
+    pub fn batch(&self) -> Batch {
         Batch::new(&self.grace_periods)
     }
 
     /// Creates a batch for a client connection.
-    pub(crate) fn batch_for_session(&self, session: &Arc<ReplyQueue>) -> Batch {
+    pub fn batch_for_session(&self, session: &Arc<ReplyQueue>) -> Batch {
         let mut batch = self.batch();
         batch.events.session = Some(session.clone());
         batch
     }
 
     /// Starts a batch and samples the clocks.
-    pub(crate) fn begin(&self, batch: &mut Batch) {
+    pub fn begin(&self, batch: &mut Batch) {
         batch.grace_guard.enter();
-        (batch.now, batch.monotonic) =
-            (crate::node::common::clock::now(), self.cluster.monotonic_now());
+        (batch.now, batch.monotonic) = (crate::common::clock::now(), self.cluster.monotonic_now());
         if self.cluster.has_undetected_pause(batch.monotonic) && self.local.scope.is_none() {
             self.cluster.wait_for_pause_detection();
             (batch.now, batch.monotonic) =
-                (crate::node::common::clock::now(), self.cluster.monotonic_now());
+                (crate::common::clock::now(), self.cluster.monotonic_now());
         }
         batch.events.classes = self.pubsub.notify_classes();
         batch.events.is_tracked = self.pubsub.has_trackers();

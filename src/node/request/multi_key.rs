@@ -14,20 +14,21 @@ use std::io;
 
 use smallvec::SmallVec;
 
-use crate::base::events::EventClass;
-use crate::base::id::VnodeId;
-use crate::command::spec::fast_path::{FastPath, reply_string};
-use crate::command::spec::{ExecKind, ReplyMerge};
-use crate::coordinator::operation::KeySnapshots;
-use crate::node::common::batch::Batch;
-use crate::node::common::hit_stats::CountingViews;
-use crate::node::common::scatter_gather::{PARTLY_WRITTEN_REPLY, integer};
-use crate::node::common::{ColdKeys, LocatedKey, Request, keys_of, locked_out};
-use crate::resp::reply::Reply;
-use crate::runtime::task::block_in_place;
-use crate::storage::store::txn::TxnGuard;
-use crate::storage::store::vnode_read::VnodeRead;
-use crate::storage::store::vnode_set::VnodeSet;
+use crate::common::batch::Batch;
+use crate::common::hit_stats::CountingViews;
+use crate::common::scatter_gather::{PARTLY_WRITTEN_REPLY, integer};
+use crate::common::{ColdKeys, LocatedKey, Request, keys_of, locked_out};
+use kvorum_base::events::EventClass;
+use kvorum_base::id::VnodeId;
+use kvorum_base::unlikely;
+use kvorum_command::spec::fast_path::{FastPath, reply_string};
+use kvorum_command::spec::{ExecKind, ReplyMerge};
+use kvorum_coordinator::operation::KeySnapshots;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::block_in_place;
+use kvorum_storage::store::txn::TxnGuard;
+use kvorum_storage::store::vnode_read::VnodeRead;
+use kvorum_storage::store::vnode_set::VnodeSet;
 
 use super::invoke::{AbsentKeys, Invocation};
 use super::local::LocalExecutor;

@@ -13,24 +13,24 @@
 
 use super::local::LocalExecutor;
 use super::write::written_size;
-use crate::base::events::EventClass;
-use crate::base::id::VnodeId;
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::command::key::sort::has_key_patterns;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::AtomicCommand;
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::lookup_spec;
-use crate::command::txn::specs::is_part;
-use crate::command::txn::{TxnRequest, TxnStep};
-use crate::command::zset::range::copied_size;
-use crate::node::common::batch::Batch;
-use crate::node::common::hit_stats::{CountingViews, HitStats};
-use crate::node::common::{ColdKeys, Request, VnodeRequest, keys_of};
-use crate::resp::reply::Reply;
-use crate::runtime::task::block_in_place;
-use crate::storage::store::vnode_read::VnodeRead;
-use crate::value::view::{KeyReader, KeyView, ViewValue};
+use crate::common::batch::Batch;
+use crate::common::hit_stats::{CountingViews, HitStats};
+use crate::common::{ColdKeys, Request, VnodeRequest, keys_of};
+use kvorum_base::events::EventClass;
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_command::key::sort::has_key_patterns;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::AtomicCommand;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::lookup_spec;
+use kvorum_command::txn::specs::is_part;
+use kvorum_command::txn::{TxnRequest, TxnStep};
+use kvorum_command::zset::range::copied_size;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::block_in_place;
+use kvorum_storage::store::vnode_read::VnodeRead;
+use kvorum_value::view::{KeyReader, KeyView, ViewValue};
 
 use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
@@ -97,7 +97,7 @@ impl LocalExecutor {
         (spec, args): (&Spec, &[&[u8]]),
         mut keys: impl Iterator<Item = (VnodeId, &'k [u8])>,
     ) -> bool {
-        let (store, now) = (&self.engine.store, crate::node::common::clock::now());
+        let (store, now) = (&self.engine.store, crate::common::clock::now());
         let copies_little = |keys: &VnodeRead<'_>, key| {
             let source = (spec.name == "zrangestore" && key != args[1]).then(|| keys.view(key));
             matches!(source.flatten(), Some(KeyView { value: ViewValue::Collection(all), .. })

@@ -1,7 +1,7 @@
 //! Parked requests, which wait for cold values on disk, for backpressure to ease
-//! ([`crate::node::replication::backpressure`]), or for a blocking thread ([`super::offload`]).
+//! ([`crate::replication::backpressure`]), or for a blocking thread ([`super::offload`]).
 //!
-//! A command that touches a cold value has no effect (see [`crate::value::view::ColdMisses`]): the
+//! A command that touches a cold value has no effect (see [`kvorum_value::view::ColdMisses`]): the
 //! node loads the value and runs it again. A value in the page cache is loaded at once. Otherwise
 //! the request is parked, and a blocking thread reads the value and runs it.
 //!
@@ -26,27 +26,25 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
-use crate::base::id::VnodeId;
-use crate::base::time::MonotonicMs;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::{
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::common::{
     ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
 };
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::node::replication::backpressure::CapacityWait;
-use crate::node::request::group::gated::LEADER_CHANGED;
-use crate::node::request::group::slot_locks::{
-    SLOT_LOCKED, holds_locks, locks_some_slots, wanted_slots,
-};
-use crate::node::request::inflight::error_reply;
-use crate::node::request::txn::is_single_read;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::Reply;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::{TaskSet, spawn, spawn_blocking};
-use crate::runtime::time::{Instant, sleep};
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::mutation::Mutation;
+use crate::pubsub::monitor::RequestOrigin;
+use crate::replication::backpressure::CapacityWait;
+use crate::request::group::gated::LEADER_CHANGED;
+use crate::request::group::slot_locks::{SLOT_LOCKED, holds_locks, locks_some_slots, wanted_slots};
+use crate::request::inflight::error_reply;
+use crate::request::txn::is_single_read;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::{TaskSet, spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::mutation::Mutation;
 
 use super::admission::reply_refused;
 use super::router::Router;
@@ -59,8 +57,8 @@ const LOCKED_PAUSE_MS: u64 = 2;
 /// A parked request.
 #[derive(Debug)]
 struct ParkedRequest {
-    pub(in crate::node) request: OwnedRequest,
-    pub(in crate::node) vnode: VnodeId,
+    pub(crate) request: OwnedRequest,
+    pub(crate) vnode: VnodeId,
     /// Its [`queue_keys`].
     keys: SmallVec<[Vec<u8>; 1]>,
     cold_keys: Mutex<ColdKeys>,
@@ -76,7 +74,7 @@ struct ParkedRequest {
     parked_at: MonotonicMs,
     /// The same moment. The monotonic clocks of a node and of its groups have different origins.
     queued_at: Instant,
-    pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
+    pub(crate) reply_to: Mutex<Option<ReplyTo>>,
 }
 
 type ParkedQueue = VecDeque<Arc<ParkedRequest>>;
@@ -96,7 +94,7 @@ fn is_first(queues: &ParkedQueues, parked: &Arc<ParkedRequest>) -> bool {
 
 /// The per-key queues of parked requests.
 #[derive(Debug, Default)]
-pub(in crate::node) struct ColdRequests {
+pub(crate) struct ColdRequests {
     parked: AtomicUsize,
     queues: Mutex<ParkedQueues>,
 }
@@ -371,12 +369,7 @@ impl Router {
 
 impl LocalExecutor {
     /// Loads the cold values that deleting `keys` needs.
-    pub(in crate::node) fn load_for_delete(
-        &self,
-        batch: &mut Batch,
-        vnode: VnodeId,
-        keys: &[Vec<u8>],
-    ) {
+    pub(crate) fn load_for_delete(&self, batch: &mut Batch, vnode: VnodeId, keys: &[Vec<u8>]) {
         self.load_matching(batch, vnode, keys, |locked, key| {
             locked.needs_load(key, &Mutation::Delete)
         });
@@ -384,7 +377,7 @@ impl LocalExecutor {
 
     /// Loads those of `keys` for which `needs_value` is true. An unreadable value stays on disk,
     /// and the operation on it is skipped.
-    pub(in crate::node) fn load_matching(
+    pub(crate) fn load_matching(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,

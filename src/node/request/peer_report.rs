@@ -4,14 +4,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::MemberIndex;
-use crate::command::txn::specs;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::peer::message::{ForwardMode, ForwardOptions, FwdStatus};
-use crate::runtime::task::spawn;
-use crate::runtime::time;
+use crate::common::batch::ReplyTo;
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::script_cache::{PeerLookup, PeerReplies};
+use kvorum_base::id::MemberIndex;
+use kvorum_command::txn::specs;
+use kvorum_peer::message::{ForwardMode, ForwardOptions, FwdStatus};
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time;
 
 use super::Executor;
 use super::forward::request_of;
@@ -24,7 +24,7 @@ pub(super) type ReportSource = Box<dyn Fn(&[u8], &[u8]) -> PendingReport + Send 
 
 impl Executor {
     /// Sets what answers the peers' requests for reports.
-    pub(crate) fn set_report_source(
+    pub fn set_report_source(
         &self,
         source: impl Fn(&[u8], &[u8]) -> PendingReport + Send + Sync + 'static,
     ) {
@@ -32,7 +32,7 @@ impl Executor {
     }
 
     /// This node's report.
-    pub(crate) fn own_report(&self, kind: &[u8], key: &[u8]) -> PendingReport {
+    pub fn own_report(&self, kind: &[u8], key: &[u8]) -> PendingReport {
         match self.report_source.get() {
             Some(source) => source(kind, key),
             None => Box::pin(async { b"-TRYAGAIN the node is just starting\r\n".to_vec() }),
@@ -40,7 +40,7 @@ impl Executor {
     }
 
     /// Asks every linked peer that knows the request. Returns the replies that arrive in time.
-    pub(crate) async fn query_reports(
+    pub async fn query_reports(
         &self,
         kind: &[u8],
         key: &[u8],
@@ -51,7 +51,7 @@ impl Executor {
     }
 
     /// The same for these peers.
-    pub(in crate::node) async fn query_peers(
+    pub(crate) async fn query_peers(
         &self,
         peers: Vec<MemberIndex>,
         kind: &[u8],

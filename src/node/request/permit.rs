@@ -4,12 +4,13 @@
 //! fallback replicas. Of a later request, only what differs from key to key is checked. Nothing is
 //! rejected here: a request without a permit is routed, and gets its error there.
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::command::spec::ExecKind;
-use crate::command::spec::flags::Flag;
-use crate::coordinator::quorum::{Quorum, QuorumOverride};
-use crate::node::common::{LocatedKey, Request};
+use crate::common::{LocatedKey, Request};
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::flags::Flag;
+use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 
 use super::router::Router;
 

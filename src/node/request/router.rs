@@ -8,19 +8,20 @@ use std::sync::{Arc, Weak};
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
-use crate::base::id::{Slot, VnodeId};
-use crate::command::spec::ExecKind;
-use crate::coordinator::admission::{AdmissionError, RouteDecision};
-use crate::node::cluster::Cluster;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
-use crate::node::engine::Engine;
-use crate::node::replication::Replication;
-use crate::peer::message::{ForwardMode, FwdStatus};
-use crate::resp::reply::Reply;
-use crate::ring::slot::slot_of;
+use crate::cluster::Cluster;
+use crate::cluster::capabilities::Capability;
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::engine::Engine;
+use crate::replication::Replication;
+use kvorum_base::id::{Slot, VnodeId};
+use kvorum_base::unlikely;
+use kvorum_command::spec::ExecKind;
+use kvorum_coordinator::admission::{AdmissionError, RouteDecision};
+use kvorum_peer::message::{ForwardMode, FwdStatus};
+use kvorum_resp::reply::Reply;
+use kvorum_ring::slot::slot_of;
 
 use super::Executor;
 use super::forward::Forwarder;
@@ -38,7 +39,7 @@ use super::shard::gather::GatherBudget;
 pub(super) const PART_REPLY_SIZE: usize = 8;
 
 /// Decides where and when a request runs.
-pub(crate) struct Router {
+pub struct Router {
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) replication: Arc<Replication>,
@@ -48,14 +49,14 @@ pub(crate) struct Router {
     pub(super) groups: Arc<LinearGroups>,
     pub(super) executor: Weak<Executor>,
     /// Requests that wait for a coordinator handover.
-    pub(in crate::node) handover: HandoverQueue,
+    pub(crate) handover: HandoverQueue,
     /// Shares of the memory for copies of other shards' keys.
     pub(super) gather_budget: GatherBudget,
 }
 
 impl Router {
     /// Runs a request on keys. `reply_to` is called only if the reply must wait.
-    pub(in crate::node) fn execute(
+    pub(crate) fn execute(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
@@ -183,7 +184,7 @@ impl Router {
 
     /// Coordinates a request for keys of one vnode, of which this node is a replica or a fallback
     /// replica.
-    pub(in crate::node) fn coordinate(
+    pub(crate) fn coordinate(
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
@@ -361,7 +362,7 @@ impl Router {
 
     /// Prefetches the memory that requests for these keys will touch. Returns the keys' slots, for
     /// reuse by the requests.
-    pub(crate) fn prefetch<'a>(
+    pub fn prefetch<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
         writes: bool,
@@ -378,12 +379,12 @@ impl Router {
 
     /// The vnode and hash of a key.
     #[inline]
-    pub(crate) fn prefetch_target(&self, key: &[u8], slot: Slot) -> (VnodeId, u64) {
+    pub fn prefetch_target(&self, key: &[u8], slot: Slot) -> (VnodeId, u64) {
         (self.cluster.vnode_at(key, slot), self.engine.store.seed().hash_key(key))
     }
 
     /// Prefetches the keys with these vnodes and hashes.
-    pub(crate) fn prefetch_targets(&self, targets: &[(VnodeId, u64)], writes: bool) {
+    pub fn prefetch_targets(&self, targets: &[(VnodeId, u64)], writes: bool) {
         match targets[..] {
             [] => {}
             // Prefetch only the table slot, during routing; following it to the block now would
@@ -423,7 +424,7 @@ impl Router {
     }
 
     /// The same for elements of one collection, with their scores in a sorted set.
-    pub(crate) fn prefetch_elements(&self, key: &[u8], elements: &[(f64, &[u8])]) {
+    pub fn prefetch_elements(&self, key: &[u8], elements: &[(f64, &[u8])]) {
         let leader = self.groups.serving_leader();
         let store = &leader.as_ref().map_or(&self.engine, |leader| &leader.engine).store;
         store.prefetch_elements(self.cluster.vnode_of(key), key, elements);

@@ -16,22 +16,23 @@
 use std::mem;
 use std::sync::Arc;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::command::args::blocking::is_null_reply;
-use crate::command::spec::ExecKind;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::AtomicCommand;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::linear::txn::slots::SlotSet;
-use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::run_replies::{RunPart, RunReplies};
-use crate::node::common::{LocatedKey, Request, VnodeRequest};
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::node::replication::backpressure::LARGE;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::Reply;
+use crate::common::batch::{AckWaiter, Batch, ReplyTo};
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::run_replies::{RunPart, RunReplies};
+use crate::common::{LocatedKey, Request, VnodeRequest};
+use crate::pubsub::monitor::RequestOrigin;
+use crate::replication::backpressure::LARGE;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_command::args::blocking::is_null_reply;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::AtomicCommand;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_linear::txn::slots::SlotSet;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::Reply;
 
 use super::Executor;
 use super::multi_key::MultiKeyCommand;
@@ -41,7 +42,7 @@ use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
 
 /// The state of a connection's current run.
 #[derive(Default)]
-pub(crate) struct Run {
+pub struct Run {
     permits: Permits,
     /// The groups of the default keyspace that this node leads and the run has used.
     leaders: Vec<(Arc<Executor>, Permits)>,
@@ -76,18 +77,20 @@ enum Confirmation {
 
 /// A request that is offered to a run. Its reads count as accesses.
 #[derive(Clone, Copy)]
-pub(crate) struct RunRequest<'r> {
+pub struct RunRequest<'r> {
     /// With a `body`, the request names only the first key.
-    pub(crate) request: &'r Request<'r>,
-    pub(crate) body: Option<&'r TxnBody<'r>>,
-    pub(crate) replies: &'r Arc<ReplyQueue>,
+    pub request: &'r Request<'r>,
+    /// The commands or the script of a transaction.
+    pub body: Option<&'r TxnBody<'r>>,
+    /// Where its reply waits, if it has to.
+    pub replies: &'r Arc<ReplyQueue>,
     /// Whether it has passed a [precheck](super::quorum::group_precheck).
-    pub(crate) is_prechecked: bool,
+    pub is_prechecked: bool,
 }
 
 /// What becomes of the reply to a request that has run. In each case it is in the output buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ReplyState {
+pub enum ReplyState {
     /// The reply may be sent.
     Replied,
     /// A copy of it waits at the next position of the reply queue.
@@ -99,7 +102,7 @@ pub(crate) enum ReplyState {
 impl Run {
     /// Has the next request admitted again.
     #[inline]
-    pub(crate) fn expire_permits(&mut self) {
+    pub fn expire_permits(&mut self) {
         self.permits = Permits::default();
         if unlikely!(!self.leaders.is_empty()) {
             self.leaders.clear();
@@ -108,18 +111,18 @@ impl Run {
 
     /// Whether a request has been admitted by itself since the last call.
     #[inline]
-    pub(crate) fn take_new_permit(&mut self) -> bool {
+    pub fn take_new_permit(&mut self) -> bool {
         mem::take(&mut self.permits.is_new)
     }
 
     /// Keeps later replies from joining those that wait.
     #[inline]
-    pub(crate) fn close_replies(&mut self) {
+    pub fn close_replies(&mut self) {
         self.waiting = None;
     }
 
     /// Adds a reply that needs no confirmation to those that wait. Returns `false` if none do.
-    pub(crate) fn append_reply(&self, batch: &mut Batch, reply: &[u8]) -> bool {
+    pub fn append_reply(&self, batch: &mut Batch, reply: &[u8]) -> bool {
         let Some(WaitingReplies { position, confirmation, .. }) = self.waiting else {
             return false;
         };
@@ -133,12 +136,7 @@ impl Run {
     }
 
     /// Whether a write of one key could run after a precheck, and only then.
-    pub(crate) fn needs_precheck(
-        &mut self,
-        router: &Router,
-        request: &Request<'_>,
-        now: UnixMs,
-    ) -> bool {
+    pub fn needs_precheck(&mut self, router: &Router, request: &Request<'_>, now: UnixMs) -> bool {
         let key = router.cluster.locate(request.args[1], request.slot);
         !router.groups.contains(VnodeId(0))
             && self
@@ -149,7 +147,7 @@ impl Run {
 
     /// Runs a request. `None` if it is declined; nothing was changed or written.
     #[inline]
-    pub(crate) fn execute(
+    pub fn execute(
         &mut self,
         router: &Router,
         batch: &mut Batch,

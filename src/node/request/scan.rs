@@ -5,16 +5,16 @@
 use std::cell::Cell;
 use std::ops::Range;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::command::args::glob;
-use crate::command::args::scan::{ScanArgs, ScanCursor};
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
-use crate::storage::store::Store;
-use crate::storage::store::txn::TxnGuard;
-use crate::storage::store::vnode_read::VnodeRead;
-use crate::value::view::KeyView;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_command::args::glob;
+use kvorum_command::args::scan::{ScanArgs, ScanCursor};
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_storage::store::Store;
+use kvorum_storage::store::txn::TxnGuard;
+use kvorum_storage::store::vnode_read::VnodeRead;
+use kvorum_value::view::KeyView;
 
 /// Positions of a scan within a vnode: the upper 16 bits of a key's hash.
 const POSITIONS: u32 = 1 << 16;

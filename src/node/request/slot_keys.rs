@@ -5,27 +5,29 @@
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::base::id::Slot;
-use crate::base::limits::SLOTS;
-use crate::base::time::UnixMs;
-use crate::command::txn::specs;
-use crate::node::common::Request;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::peer::message::ForwardMode;
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
-use crate::ring::slot::slot_of;
+use crate::common::Request;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::reply_queue::ReplyQueue;
+use kvorum_base::id::Slot;
+use kvorum_base::limits::SLOTS;
+use kvorum_base::time::UnixMs;
+use kvorum_command::txn::specs;
+use kvorum_peer::message::ForwardMode;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_ring::slot::slot_of;
 
 use super::router::Router;
 
 /// A request for the keys of one slot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SlotKeysQuery {
-    pub(crate) slot: Slot,
-    pub(crate) database: Database,
+pub struct SlotKeysQuery {
+    /// The hash slot.
+    pub slot: Slot,
+    /// The database of the keys.
+    pub database: Database,
     /// How many keys to list; `None` asks for their number.
-    pub(crate) count: Option<usize>,
+    pub count: Option<usize>,
 }
 
 impl SlotKeysQuery {
@@ -47,7 +49,7 @@ impl SlotKeysQuery {
 
 impl Router {
     /// Answers `query` from this node's replicas.
-    pub(crate) fn write_slot_keys(&self, query: SlotKeysQuery, now: UnixMs, out: &mut Reply) {
+    pub fn write_slot_keys(&self, query: SlotKeysQuery, now: UnixMs, out: &mut Reply) {
         let (topology, SlotKeysQuery { slot, database, count }) = (self.cluster.topology(), query);
         let (mut total, mut listed) = (0, Vec::new());
         let ring_vnodes = topology.keyspace_rings().iter().map(|ring| ring.vnode_at(slot));
@@ -70,7 +72,7 @@ impl Router {
 
     /// Passes `query` to the slot's master if this node has no copy of the slot. Returns whether it
     /// did; the reply then comes through `replies`.
-    pub(crate) fn forward_slot_keys(
+    pub fn forward_slot_keys(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,

@@ -6,16 +6,16 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::AtomicCommand;
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::txn::{TxnRequest, TxnStep};
-use crate::node::common::Request;
-use crate::node::common::batch::Batch;
-use crate::node::common::command_trace::SlowCommand;
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::ring::database::name_of;
-use crate::runtime::time::Instant;
+use crate::common::Request;
+use crate::common::batch::Batch;
+use crate::common::command_trace::SlowCommand;
+use crate::pubsub::monitor::RequestOrigin;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::AtomicCommand;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::txn::{TxnRequest, TxnStep};
+use kvorum_ring::database::name_of;
+use kvorum_runtime::time::Instant;
 
 use super::txn::TxnExecutor;
 use super::txn::script::ScriptArgs;
@@ -95,7 +95,7 @@ pub(super) fn with_caller<T>(
 
 impl LocalExecutor {
     /// Runs a request for `origin`, and reports it there if it is slow.
-    pub(in crate::node) fn run_timed<T>(
+    pub(crate) fn run_timed<T>(
         &self,
         batch: &mut Batch,
         origin: Option<&RequestOrigin>,
@@ -126,7 +126,7 @@ impl LocalExecutor {
     }
 
     /// Reports the batch's slow commands to `origin`.
-    pub(in crate::node) fn report_slow(&self, batch: &mut Batch, origin: &RequestOrigin) {
+    pub(crate) fn report_slow(&self, batch: &mut Batch, origin: &RequestOrigin) {
         for slow in std::mem::take(&mut batch.slow) {
             self.pubsub.report_slow(batch, origin, slow);
         }

@@ -18,21 +18,21 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::command::txn::specs;
-use crate::coordinator::member_set::MemberSet;
-use crate::coordinator::reachability::Reachability;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::contract::majority;
-use crate::ring::topology::Epoch;
-use crate::ring::topology::groups::GroupSpec;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::{Instant, sleep, sleep_until, timeout_at};
+use crate::common::batch::ReplyTo;
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::script_cache::{PeerLookup, PeerReplies};
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_command::txn::specs;
+use kvorum_coordinator::member_set::MemberSet;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::contract::majority;
+use kvorum_ring::topology::Epoch;
+use kvorum_ring::topology::groups::GroupSpec;
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Executor;
 
@@ -221,7 +221,7 @@ impl Executor {
     }
 
     /// The peers that have acknowledged all writes that this node has sent so far.
-    pub(in crate::node) async fn caught_up_peers(&self) -> MemberSet {
+    pub(crate) async fn caught_up_peers(&self) -> MemberSet {
         let sent = |peer| {
             let link = self.replication.outbox(peer)?;
             link.with_stream(|stream| (stream.appended(), stream.acked(), stream.has_gap()))
@@ -245,7 +245,7 @@ impl Executor {
     }
 
     /// Answers a peer's query.
-    pub(in crate::node) fn answer_durability_query(&self, args: &[&[u8]], reply_to: ReplyTo) {
+    pub(crate) fn answer_durability_query(&self, args: &[&[u8]], reply_to: ReplyTo) {
         let named =
             DurabilityQuery::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
         let (Some(node), Some(&(query, _))) = (self.router.executor.upgrade(), named) else {

@@ -1,5 +1,5 @@
 //! `KV.CLUSTER ABANDON n2`: recovery from the permanent loss of the metadata group's voter
-//! majority. See [`crate::meta::abandon`] for the consequences.
+//! majority. See [`kvorum_meta::abandon`] for the consequences.
 //!
 //! ```text
 //!  ABANDON n2            dry run: reports what would remain
@@ -13,24 +13,24 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::command::spec::parse::is_keyword;
-use crate::meta::abandon::AbandonOutcome;
-use crate::meta::document::TopologyDocument;
-use crate::resp::reply::Reply;
+use kvorum_base::id::NodeId;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_meta::abandon::AbandonOutcome;
+use kvorum_meta::document::TopologyDocument;
+use kvorum_resp::reply::Reply;
 
 use super::commands::{parse_node_id, write_lines};
 use super::meta_driver::{MetaView, REMOVED_ERROR};
 use super::progress::{format_nodes, weakening_lines};
-use crate::node::Node;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::Node;
+use crate::common::batch::ReplyTo;
+use crate::common::{DONE, Request, RequestOutcome, reply_error};
 
 const USAGE: &str = "ERR usage: ABANDON n2, naming all members that are permanently lost";
 
 impl Node {
     /// Runs KV.CLUSTER ABANDON; `args` are the arguments after the subcommand.
-    pub(in crate::node) fn execute_abandon(
+    pub(crate) fn execute_abandon(
         self: &Arc<Node>,
         view: &MetaView,
         request: &Request<'_>,

@@ -15,23 +15,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{debug, error, info, warn};
+use kvorum_anti_entropy::ownership::Ownership;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::wire::Cursor;
+use kvorum_peer::message::Message;
+use kvorum_ring::layout::Layout;
+use kvorum_ring::prefix_move::PrefixMove;
+use kvorum_ring::topology::{Epoch, Topology};
+use kvorum_runtime::task::{block_in_place, spawn};
+use kvorum_runtime::time::{Instant, sleep, timeout};
+use kvorum_runtime::{debug, error, info, warn};
+use kvorum_storage::store::dependent_write::PeerFormats;
 
-use crate::anti_entropy::ownership::Ownership;
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::wire::Cursor;
-use crate::peer::message::Message;
-use crate::ring::layout::Layout;
-use crate::ring::prefix_move::PrefixMove;
-use crate::ring::topology::{Epoch, Topology};
-use crate::runtime::task::{block_in_place, spawn};
-use crate::runtime::time::{Instant, sleep, timeout};
-use crate::storage::store::dependent_write::PeerFormats;
-
-use crate::node::Node;
-use crate::node::cluster::apply_topology::{ApplyTopologyError, peer_addresses};
-use crate::node::cluster::handover::StatusMessage;
+use crate::Node;
+use crate::cluster::apply_topology::{ApplyTopologyError, peer_addresses};
+use crate::cluster::handover::StatusMessage;
 
 /// How long shutdown waits for a topology that is being applied.
 const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -128,7 +127,7 @@ impl Node {
     }
 
     /// Waits for a topology that is being applied, and blocks all further ones.
-    pub(in crate::node) async fn stop_applying_topologies(&self) {
+    pub(crate) async fn stop_applying_topologies(&self) {
         if let Ok(last) = timeout(SHUTDOWN_WAIT_MAX, self.apply_lock.lock()).await {
             // Leak the guard: later callers wait until the process exits.
             std::mem::forget(last);
@@ -162,14 +161,14 @@ impl Node {
     }
 
     /// Notifies the peers once no request routed by an older topology can complete here.
-    pub(in crate::node) fn check_fenced(&self) {
+    pub(crate) fn check_fenced(&self) {
         if self.cluster.advance_fence(|peer| self.replication.is_linked(peer)) {
             self.replication.broadcast_status(&self.engine);
         }
     }
 
     /// Handles the applied and fenced epochs that `peer` reports.
-    pub(in crate::node) fn on_topology_status(&self, peer: MemberIndex, status: &StatusMessage) {
+    pub(crate) fn on_topology_status(&self, peer: MemberIndex, status: &StatusMessage) {
         self.cluster.set_peer_applied_epoch(peer, status.applied_epoch);
         self.check_fenced();
         let (node, fenced) = (self.cluster.routes.node(peer), status.fenced.0);
@@ -178,7 +177,7 @@ impl Node {
     }
 
     /// Requests the topology of `peer` if this node needs its `epoch`.
-    pub(in crate::node) fn on_peer_epoch(&self, peer: MemberIndex, epoch: Epoch) {
+    pub(crate) fn on_peer_epoch(&self, peer: MemberIndex, epoch: Epoch) {
         if let Some(link) =
             self.replication.outbox(peer).filter(|_| self.cluster.should_request_topology(epoch))
         {
@@ -188,7 +187,7 @@ impl Node {
     }
 
     /// Handles a topology request (empty `body`) or a topology sent by `peer`.
-    pub(in crate::node) fn on_topology_message(self: &Arc<Node>, peer: MemberIndex, body: &[u8]) {
+    pub(crate) fn on_topology_message(self: &Arc<Node>, peer: MemberIndex, body: &[u8]) {
         if body.is_empty() {
             let mut body = Vec::new();
             self.cluster.topology().encode(&mut body);

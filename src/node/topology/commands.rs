@@ -17,36 +17,36 @@
 //!
 //! A joining node does not use the client password. It proves knowledge of the cluster secret for
 //! the current epoch, so an intercepted proof cannot be replayed once it has been used. Without a
-//! secret it proves the password instead ([`crate::peer::keyring`]).
+//! secret it proves the password instead ([`kvorum_peer::keyring`]).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::command::spec::ExecKind;
-use crate::command::spec::handler::AdminCommand;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::config::members::{home, parse_member, region, zone};
-use crate::meta::change_plan::{PlanError, TopologyOp};
-use crate::meta::message::{MetaRequest, MetaResponse};
-use crate::meta::region_change::RegionOp;
-use crate::node::cluster::capabilities::Capability;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::layout::Layout;
-use crate::ring::member::{DEFAULT_REGION, Member};
-use crate::ring::region::Home;
-use crate::ring::topology::{Epoch, Topology};
-use crate::runtime::task::spawn;
-use crate::runtime::time::{Instant, sleep};
+use crate::cluster::capabilities::Capability;
+use kvorum_base::id::NodeId;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::handler::AdminCommand;
+use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_config::members::{home, parse_member, region, zone};
+use kvorum_meta::change_plan::{PlanError, TopologyOp};
+use kvorum_meta::message::{MetaRequest, MetaResponse};
+use kvorum_meta::region_change::RegionOp;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::layout::Layout;
+use kvorum_ring::member::{DEFAULT_REGION, Member};
+use kvorum_ring::region::Home;
+use kvorum_ring::topology::{Epoch, Topology};
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::{Instant, sleep};
 
 use super::join_settings::JoinSettings;
 use super::meta_driver::{MetaView, REMOVED_ERROR};
 use super::progress::{WARNING, describe_change, planned_layout, weakening_lines};
-use crate::node::Node;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::Node;
+use crate::common::batch::ReplyTo;
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::{DONE, Request, RequestOutcome, reply_error};
 
 /// How long a joining node waits for the contacted node to apply the new topology.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -55,14 +55,14 @@ const APPLY_WAIT_MAX: Duration = Duration::from_secs(10);
 const ALIVE_WINDOW_MS: u64 = 3_000;
 
 /// The reply to a `KV.JOIN` with an unknown option, in every release.
-pub(crate) const JOIN_USAGE: &str = "ERR expected a member and its proof";
+pub const JOIN_USAGE: &str = "ERR expected a member and its proof";
 
 const USAGE: &str = "ERR usage: ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a, \
      LAYOUT SPREAD, REGION ADD|REMOVE us, REGION RENAME default eu or HOME eu|any; changes can be \
      combined";
 
 /// Parses a member name: `n2` or `2`.
-pub(in crate::node) fn parse_node_id(arg: &[u8]) -> Result<NodeId, String> {
+pub(crate) fn parse_node_id(arg: &[u8]) -> Result<NodeId, String> {
     let text = String::from_utf8_lossy(arg);
     let number = text.strip_prefix(['n', 'N']).unwrap_or(&text);
     number.parse().map(NodeId).map_err(|_| format!("ERR {text:?} is not a node id such as n2"))
@@ -141,7 +141,7 @@ fn parse_topology_ops(mut args: &[&[u8]]) -> Result<Vec<TopologyOp>, String> {
     if ops.is_empty() { Err(USAGE.to_owned()) } else { Ok(ops) }
 }
 
-pub(in crate::node) fn write_lines(lines: &[String], out: &mut Reply) {
+pub(crate) fn write_lines(lines: &[String], out: &mut Reply) {
     out.array(lines.len());
     lines.iter().for_each(|line| out.bulk(line.as_bytes()));
 }
@@ -156,14 +156,14 @@ pub fn join_proof(secret: &[u8], epoch: u64, member: &str) -> String {
 }
 
 /// Turns a rejection by the metadata group into a client error, adding `ERR` if it has no code.
-pub(in crate::node) fn with_error_code(why: &str) -> String {
+pub(crate) fn with_error_code(why: &str) -> String {
     let has_code = ["TRYAGAIN ", "UNCERTAIN "].iter().any(|code| why.starts_with(code));
     if has_code { why.to_owned() } else { format!("ERR {why}") }
 }
 
 impl Node {
     /// Runs KV.CLUSTER.
-    pub(in crate::node) fn execute_cluster_command(
+    pub(crate) fn execute_cluster_command(
         self: &Arc<Node>,
         request: &Request<'_>,
         out: &mut Reply,
@@ -300,7 +300,7 @@ impl Node {
     }
 
     /// Replies with the new topology's epoch once `committed` resolves.
-    pub(in crate::node) fn reply_when_committed(
+    pub(crate) fn reply_when_committed(
         self: &Arc<Node>,
         protocol: Protocol,
         reply_to: ReplyTo,
@@ -318,7 +318,7 @@ impl Node {
         RequestOutcome::Pending
     }
 
-    pub(in crate::node) fn complete_deferred(&self, reply_to: ReplyTo, reply: &Reply) {
+    pub(crate) fn complete_deferred(&self, reply_to: ReplyTo, reply: &Reply) {
         let mut batch = self.executor.batch();
         self.executor.begin(&mut batch);
         batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
@@ -380,7 +380,7 @@ impl Node {
     }
 
     /// Whether a process with this member id is linked or was seen recently by any node.
-    pub(in crate::node) fn is_member_alive(&self, node: NodeId) -> bool {
+    pub(crate) fn is_member_alive(&self, node: NodeId) -> bool {
         let is_linked =
             self.cluster.routes.index(node).is_some_and(|peer| self.replication.is_linked(peer));
         node == self.cluster.id()
@@ -447,7 +447,7 @@ impl Node {
     }
 
     /// Returns this node's topology once it has reached `epoch`, or `None` on timeout.
-    pub(in crate::node) async fn wait_for_topology(&self, epoch: Epoch) -> Option<Arc<Topology>> {
+    pub(crate) async fn wait_for_topology(&self, epoch: Epoch) -> Option<Arc<Topology>> {
         let deadline = Instant::now() + APPLY_WAIT_MAX;
         while Instant::now() < deadline {
             let topology = self.cluster.topology();

@@ -5,17 +5,17 @@
 //!  cluster name: bytes │ vnodes u16 │ contracts u8 │ { N u8 · R u8 · W u8 } … │ the home, if there are regions
 //! ```
 
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::config::error::SetupError;
-use crate::config::settings::Settings;
-use crate::node::cluster::config_fingerprint::flags_of;
-use crate::ring::contract::Contract;
-use crate::ring::region::Home;
-use crate::ring::topology::{Topology, decode_text};
+use crate::cluster::config_fingerprint::flags_of;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_config::error::SetupError;
+use kvorum_config::settings::Settings;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::region::Home;
+use kvorum_ring::topology::{Topology, decode_text};
 
 /// The reply to `KV.JOIN member proof SETTINGS`.
 #[derive(Debug)]
-pub(crate) struct JoinSettings {
+pub struct JoinSettings {
     cluster: String,
     vnodes: u16,
     /// The joining node needs one of these. There are two while R or W changes, and none if they
@@ -25,7 +25,8 @@ pub(crate) struct JoinSettings {
 }
 
 impl JoinSettings {
-    pub(crate) fn new(topology: &Topology, contracts: Vec<Contract>) -> JoinSettings {
+    /// The settings of a cluster with this topology and these contracts.
+    pub fn new(topology: &Topology, contracts: Vec<Contract>) -> JoinSettings {
         let cluster = topology.cluster().to_owned();
         let home = topology.scope_of(None).map(|scope| scope.home.clone());
         JoinSettings { cluster, vnodes: topology.main_vnodes(), contracts, home }
@@ -41,7 +42,8 @@ impl JoinSettings {
         out
     }
 
-    pub(crate) fn decode(at: &mut Cursor<'_>) -> Result<JoinSettings, WireError> {
+    /// Reads the encoded settings.
+    pub fn decode(at: &mut Cursor<'_>) -> Result<JoinSettings, WireError> {
         let (cluster, vnodes) = (decode_text(at)?, at.u16()?);
         let contracts = (0..at.u8()?).map(|_| {
             Contract::from_bytes([at.u8()?, at.u8()?, at.u8()?])
@@ -53,7 +55,7 @@ impl JoinSettings {
     }
 
     /// Checks the settings of a joining node. The error names the flags that it needs.
-    pub(crate) fn check(&self, own: &Settings) -> Result<(), SetupError> {
+    pub fn check(&self, own: &Settings) -> Result<(), SetupError> {
         let mut needed = Vec::new();
         if self.cluster != own.cluster {
             needed.push(format!("--cluster {}", self.cluster));

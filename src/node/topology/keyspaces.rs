@@ -8,30 +8,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::eviction_policy::EvictionPolicy;
-use crate::command::kv::keyspace::{parse_contract, parse_policy};
-use crate::command::spec::parse::is_keyword;
-use crate::coordinator::quorum::Quorum;
-use crate::meta::change_plan::TopologyOp;
-use crate::meta::contract_change::ContractReport;
-use crate::meta::message::MetaRequest;
-use crate::meta::region_change::RegionOp;
-use crate::node::cluster::capabilities::Capability;
-use crate::node::topology::commands::{parse_home, parse_region};
-use crate::resp::reply::Reply;
-use crate::ring::contract::{ConsistencyLevel, Contract};
-use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
-use crate::ring::keyspaces::Keyspace;
-use crate::ring::layout::Layout;
-use crate::ring::prefix_move::MoveFailure;
-use crate::ring::region::{RegionError, RingScope, ScopeOptions};
-use crate::runtime::task::spawn;
+use crate::cluster::capabilities::Capability;
+use crate::topology::commands::{parse_home, parse_region};
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::eviction_policy::EvictionPolicy;
+use kvorum_command::kv::keyspace::{parse_contract, parse_policy};
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_coordinator::quorum::Quorum;
+use kvorum_meta::change_plan::TopologyOp;
+use kvorum_meta::contract_change::ContractReport;
+use kvorum_meta::message::MetaRequest;
+use kvorum_meta::region_change::RegionOp;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::contract::{ConsistencyLevel, Contract};
+use kvorum_ring::keyspace_ring::{KeyspaceRing, Ring};
+use kvorum_ring::keyspaces::Keyspace;
+use kvorum_ring::layout::Layout;
+use kvorum_ring::prefix_move::MoveFailure;
+use kvorum_ring::region::{RegionError, RingScope, ScopeOptions};
+use kvorum_runtime::task::spawn;
 
 use super::commands::with_error_code;
-use crate::node::Node;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::Node;
+use crate::common::batch::ReplyTo;
+use crate::common::{DONE, Request, RequestOutcome, reply_error};
 
 /// A keyspace as currently applied on this node.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ fn parse_scope(options: &[&[u8]]) -> Result<ScopeOptions, String> {
 
 impl Node {
     /// Schedules the exchanges that a contract change requires, and reports their progress.
-    pub(in crate::node) fn poll_contract_change(self: &Arc<Node>) -> ContractReport {
+    pub(crate) fn poll_contract_change(self: &Arc<Node>) -> ContractReport {
         if let Some(since) = self.cluster.comparison_due() {
             self.repair.update_pending_sync(PendingSync::on_contract_changed);
             self.cluster.record_comparison_start(since);
@@ -115,7 +115,7 @@ impl Node {
     }
 
     /// The arguments of KV.KEYSPACE CREATE for each keyspace, enclosing ones first.
-    pub(crate) fn keyspace_definitions(&self) -> Vec<Vec<Vec<u8>>> {
+    pub fn keyspace_definitions(&self) -> Vec<Vec<Vec<u8>>> {
         let topology = self.cluster.topology();
         let define = |one: &Keyspace| {
             let contract = one.contract?;
@@ -151,7 +151,7 @@ impl Node {
     }
 
     /// Runs KV.KEYSPACE.
-    pub(in crate::node) fn execute_keyspace(
+    pub(crate) fn execute_keyspace(
         self: &Arc<Node>,
         request: &Request<'_>,
         out: &mut Reply,

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use crate::command::spec::parse::is_keyword;
-use crate::node::Node;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::{Request, RequestOutcome, reply_error};
-use crate::node::linear::view::GroupView;
-use crate::resp::reply::Reply;
-use crate::runtime::task::spawn;
+use crate::Node;
+use crate::common::batch::ReplyTo;
+use crate::common::{Request, RequestOutcome, reply_error};
+use crate::linear::view::GroupView;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::spawn;
 
 use super::commands::with_error_code;
 
 impl Node {
     /// Runs KV.LINEAR.
-    pub(in crate::node) fn execute_linear(
+    pub(crate) fn execute_linear(
         self: &Arc<Node>,
         request: &Request<'_>,
         out: &mut Reply,

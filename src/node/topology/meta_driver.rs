@@ -1,5 +1,5 @@
 //! Driver of the metadata Raft group: feeds time and peer messages to the state machine
-//! ([`crate::meta::group`]), persists its state and applies committed topologies.
+//! ([`kvorum_meta::group`]), persists its state and applies committed topologies.
 //!
 //! ```text
 //!  peers, clients, time ─► group ─► persist ─► send messages, reply, apply
@@ -16,30 +16,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
-use tracing::{debug, error, info, warn};
 
-use crate::anti_entropy::pending_sync::Effect;
-use crate::base::id::{MemberIndex, NodeId};
-use crate::base::time::MonotonicMs;
-use crate::coordinator::reachability::Reachability;
-use crate::meta::change_plan::{TopologyOp, removal_if_redundant};
-use crate::meta::document::TopologyDocument;
-use crate::meta::group::{MetaGroup, Ready};
-use crate::meta::message::{MetaMessage, MetaRequest, MetaResponse};
-use crate::meta::persistent_state::PersistentState;
-use crate::meta::region_change::RegionOp;
-use crate::node::cluster::capabilities::Capability;
-use crate::peer::message::Message;
-use crate::raft::state_machine::RaftTiming;
-use crate::ring::contract::Contract;
-use crate::ring::member::DEFAULT_REGION;
-use crate::ring::topology::{Epoch, MEMBERS_MAX};
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::{Instant, Ticker, sleep, timeout};
-use crate::storage::node_state::require_together;
+use crate::cluster::capabilities::Capability;
+use kvorum_anti_entropy::pending_sync::Effect;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_meta::change_plan::{TopologyOp, removal_if_redundant};
+use kvorum_meta::document::TopologyDocument;
+use kvorum_meta::group::{MetaGroup, Ready};
+use kvorum_meta::message::{MetaMessage, MetaRequest, MetaResponse};
+use kvorum_meta::persistent_state::PersistentState;
+use kvorum_meta::region_change::RegionOp;
+use kvorum_peer::message::Message;
+use kvorum_raft::state_machine::RaftTiming;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::member::DEFAULT_REGION;
+use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, Ticker, sleep, timeout};
+use kvorum_runtime::{debug, error, info, warn};
+use kvorum_storage::node_state::require_together;
 
-use crate::node::Node;
+use crate::Node;
 
 /// Elections are rare, and no data request waits for one.
 const RAFT_TIMING: RaftTiming = RaftTiming { heartbeat_ms: 250, election_timeout_ms: 1_500 };
@@ -99,7 +99,7 @@ pub struct MetaView {
 }
 
 /// State of the metadata group driver.
-pub(in crate::node) struct MetaDriver {
+pub(crate) struct MetaDriver {
     events: mpsc::Sender<MetaEvent>,
     receiver: Mutex<Option<mpsc::Receiver<MetaEvent>>>,
     /// The configured contract, regardless of the number of members.
@@ -115,7 +115,7 @@ pub(in crate::node) struct MetaDriver {
 }
 
 impl MetaDriver {
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         contract: Contract,
         remove_lost_after_ms: u64,
         (region, zone): (Option<String>, Option<String>),
@@ -137,7 +137,7 @@ impl MetaDriver {
 }
 
 /// The error returned by a node that was removed from the cluster.
-pub(in crate::node) const REMOVED_ERROR: &str =
+pub(crate) const REMOVED_ERROR: &str =
     "this node is no longer a member of its cluster, nothing was done";
 
 /// The reply to a request that cannot be forwarded. A new leader is elected within seconds.
@@ -184,7 +184,7 @@ impl Node {
     }
 
     /// Whether a topology change is running.
-    pub(crate) fn is_rebalancing(&self) -> bool {
+    pub fn is_rebalancing(&self) -> bool {
         self.meta.view.lock().as_ref().is_some_and(|view| view.document.change.is_some())
     }
 
@@ -192,7 +192,7 @@ impl Node {
     ///
     /// # Errors
     /// The proposal was rejected, or its outcome is unknown.
-    pub async fn propose(&self, proposal: MetaRequest) -> MetaResponse {
+    pub(crate) async fn propose(&self, proposal: MetaRequest) -> MetaResponse {
         self.send_meta_request(|sender| MetaEvent::Proposal(proposal, sender)).await
     }
 
@@ -229,7 +229,7 @@ impl Node {
     ///
     /// # Errors
     /// The request was rejected, or its outcome is unknown.
-    pub(in crate::node) async fn abandon(&self, lost: BTreeSet<NodeId>) -> MetaResponse {
+    pub(crate) async fn abandon(&self, lost: BTreeSet<NodeId>) -> MetaResponse {
         self.send_meta_request(|sender| MetaEvent::Abandon(lost, sender)).await
     }
 
@@ -252,7 +252,7 @@ impl Node {
     }
 
     /// Hands the leadership of the metadata group to another voter, and waits briefly for that.
-    pub(in crate::node) async fn resign_meta_leadership(&self) {
+    pub(crate) async fn resign_meta_leadership(&self) {
         let leads = || {
             let view = self.meta.view.lock();
             view.as_ref()
@@ -267,7 +267,7 @@ impl Node {
     }
 
     /// Handles a new link to `peer`. `supports_meta` is whether it supports the metadata group.
-    pub(in crate::node) fn on_meta_link_up(&self, peer: MemberIndex, supports_meta: bool) {
+    pub(crate) fn on_meta_link_up(&self, peer: MemberIndex, supports_meta: bool) {
         self.meta.supports_meta[usize::from(peer)].store(supports_meta, Ordering::Release);
         let node = self.cluster.routes.node(peer);
         self.cluster.expect_layout_report(node);
@@ -289,7 +289,7 @@ impl Node {
 
     /// Handles a metadata group message from `peer`. The users do not wait for the driver, which
     /// may be busy or not started yet.
-    pub(in crate::node) fn on_meta_message(&self, peer: MemberIndex, body: &[u8]) {
+    pub(crate) fn on_meta_message(&self, peer: MemberIndex, body: &[u8]) {
         let from = self.cluster.routes.node(peer);
         match MetaMessage::decode(body) {
             Ok(MetaMessage::Users(users)) => self.on_peer_users(from, users),
@@ -301,7 +301,7 @@ impl Node {
     }
 
     /// Asks the driver task to persist that this node was removed.
-    pub(in crate::node) fn queue_removal(&self, epoch: Epoch) {
+    pub(crate) fn queue_removal(&self, epoch: Epoch) {
         let _ = self.meta.events.try_send(MetaEvent::Removed(epoch));
     }
 
@@ -325,7 +325,7 @@ impl Node {
     }
 
     /// Spawns the driver task, which runs as long as the node.
-    pub(in crate::node) fn spawn_meta(self: &Arc<Node>) {
+    pub(crate) fn spawn_meta(self: &Arc<Node>) {
         let Some(receiver) = self.meta.receiver.lock().take() else { return };
         let node = Arc::downgrade(self);
         spawn(async move {

@@ -4,10 +4,10 @@
 pub(super) mod abandon;
 pub mod apply;
 pub mod commands;
-pub(crate) mod join_settings;
+pub mod join_settings;
 pub mod keyspaces;
 mod linear;
-pub mod meta_driver;
+pub(crate) mod meta_driver;
 pub mod prefix_move;
 pub mod progress;
 pub(super) mod users;

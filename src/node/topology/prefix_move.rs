@@ -1,25 +1,25 @@
-//! This node's part in a [prefix move](crate::ring::prefix_move): it searches for keys with the
+//! This node's part in a [prefix move](kvorum_ring::prefix_move): it searches for keys with the
 //! prefix and reports the outcome to the client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::meta::contract_change::PrefixCheck;
-use crate::node::common::clock;
-use crate::node::request::Executor;
-use crate::ring::contract::Contract;
-use crate::ring::database::{Database, name_of};
-use crate::ring::prefix_move::MovePhase;
-use crate::ring::topology::{Epoch, Topology};
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn_blocking;
-use crate::runtime::thread;
-use crate::runtime::time::{Instant, sleep};
+use crate::common::clock;
+use crate::request::Executor;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_meta::contract_change::PrefixCheck;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::database::{Database, name_of};
+use kvorum_ring::prefix_move::MovePhase;
+use kvorum_ring::topology::{Epoch, Topology};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::{Instant, sleep};
 
-use crate::node::Node;
+use crate::Node;
 
 /// Timeout for a prefix move, in which every member scans all of its keys twice.
 pub const PREFIX_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,7 +32,7 @@ const LOCKS_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// State of the local search for keys with the moving prefix.
 #[derive(Debug, Default)]
-pub(in crate::node) struct PrefixSearch {
+pub(crate) struct PrefixSearch {
     /// The epoch of the phase for which the last search was started.
     started_epoch: AtomicU64,
     result: Mutex<PrefixCheck>,
@@ -49,7 +49,7 @@ impl PrefixSearch {
 
 impl Node {
     /// Does the local work of the current phase, and returns the latest search result.
-    pub(in crate::node) fn poll_prefix_move(self: &Arc<Node>) -> PrefixCheck {
+    pub(crate) fn poll_prefix_move(self: &Arc<Node>) -> PrefixCheck {
         let topology = self.cluster.topology();
         if let Some(prefix_move) =
             topology.prefix_move().filter(|one| one.since <= self.cluster.fenced().0)
@@ -117,7 +117,7 @@ impl Node {
     ///
     /// # Errors
     /// The move failed or its outcome is unknown; the text of the error reply.
-    pub(in crate::node) async fn wait_for_prefix_move(
+    pub(crate) async fn wait_for_prefix_move(
         &self,
         prefix: &[u8],
         contract: Option<Contract>,

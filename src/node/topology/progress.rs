@@ -5,21 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::size::format_bytes;
-use crate::base::time::MonotonicMs;
-use crate::coordinator::reachability::Reachability;
-use crate::meta::document::{RingState, TopologyChange, TopologyDocument};
-use crate::meta::layout::LayoutFacts;
-use crate::meta::weakening::Membership;
-use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
-use crate::ring::member::{DEFAULT_ZONE, Member};
-use crate::ring::region::Regions;
-use crate::ring::topology::main_ring::sort_by_priority;
-use crate::ring::topology::{MigrationStage, Topology};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::size::format_bytes;
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_meta::document::{RingState, TopologyChange, TopologyDocument};
+use kvorum_meta::layout::LayoutFacts;
+use kvorum_meta::weakening::Membership;
+use kvorum_ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
+use kvorum_ring::member::{DEFAULT_ZONE, Member};
+use kvorum_ring::region::Regions;
+use kvorum_ring::topology::main_ring::sort_by_priority;
+use kvorum_ring::topology::{MigrationStage, Topology};
 
 use super::meta_driver::MetaView;
-use crate::node::Node;
+use crate::Node;
 
 const TOGETHER_COMMAND: &str = "kvorum cluster commit layout together";
 
@@ -43,7 +43,7 @@ pub struct RebalanceProgress {
     pub remaining_s: Option<u64>,
 }
 
-pub(in crate::node) fn format_nodes(nodes: impl IntoIterator<Item = NodeId>) -> String {
+pub(crate) fn format_nodes(nodes: impl IntoIterator<Item = NodeId>) -> String {
     nodes.into_iter().map(|node| node.to_string()).collect::<Vec<_>>().join(" ")
 }
 
@@ -65,11 +65,7 @@ pub(super) fn weakening_lines(document: &TopologyDocument, next: Membership<'_>)
 
 /// Describes a change line by line: the total, each member, each vnode, and the bytes to send
 /// according to `sizes`. The counts are those of the `main` ring's vnodes, which users configure.
-pub(in crate::node) fn describe_change(
-    change: &TopologyChange,
-    main: u16,
-    sizes: &[u64],
-) -> Vec<String> {
+pub(crate) fn describe_change(change: &TopologyChange, main: u16, sizes: &[u64]) -> Vec<String> {
     let moves = change.moves();
     let count = |is_main: bool, is_sent: bool| {
         moves
@@ -174,7 +170,7 @@ fn together_lines(ring: &[NodeId], members: &[Member], is_kept: bool) -> Vec<Str
 }
 
 /// Describes the layout after `change`.
-pub(in crate::node) fn planned_layout(
+pub(crate) fn planned_layout(
     facts: &LayoutFacts,
     change: &TopologyChange,
     topology: &Topology,
@@ -240,7 +236,7 @@ fn remaining_s(since: MonotonicMs, now: MonotonicMs, done: usize, left: usize) -
 
 impl Node {
     /// The known or estimated size of each vnode, in bytes.
-    pub(in crate::node) fn vnode_sizes(&self) -> Vec<u64> {
+    pub(crate) fn vnode_sizes(&self) -> Vec<u64> {
         let me = self.cluster.routes.me();
         let own = |vnode: VnodeId| {
             let is_serving = self.cluster.routes.is_serving(vnode, me);
@@ -293,7 +289,7 @@ impl Node {
     }
 
     /// The lines of `KV.CLUSTER STATUS`.
-    pub(in crate::node) fn status_lines(&self, view: &MetaView) -> Vec<String> {
+    pub(crate) fn status_lines(&self, view: &MetaView) -> Vec<String> {
         let topology = &view.document.topology;
         let mut lines = vec![
             format!("epoch {}", topology.epoch().0),
@@ -364,9 +360,9 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::change_plan::{TopologyOp, plan};
-    use crate::meta::document::TopologyDocument;
-    use crate::ring::contract::Contract;
+    use kvorum_meta::change_plan::{TopologyOp, plan};
+    use kvorum_meta::document::TopologyDocument;
+    use kvorum_ring::contract::Contract;
 
     fn member(id: u16) -> Member {
         Member::new(NodeId(id), "h", id)
@@ -411,7 +407,7 @@ mod tests {
         let none = compute_progress(&change, &first.topology, &[10; 64]);
         assert_eq!((none.vnodes, none.bytes, none.bytes_done), (held, 10 * held as u64, 0));
         let placements = change.to.lists.lists.iter().map(|list| {
-            crate::ring::topology::Placement { replicas: list.clone(), ..Default::default() }
+            kvorum_ring::topology::Placement { replicas: list.clone(), ..Default::default() }
         });
         let there = first.next_version(Some(change.clone()), placements.collect()).unwrap();
         let all = compute_progress(&change, &there.topology, &[10; 64]);

@@ -15,22 +15,21 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{info, warn};
-
-use crate::base::id::NodeId;
-use crate::config::error::SetupError;
-use crate::meta::message::{MetaMessage, MetaRequest};
-use crate::meta::users::UserDocument;
-use crate::node::Node;
-use crate::node::access::user_change::{UserChange, has_same_users};
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::{Instant, sleep, timeout};
-use crate::storage::node_state::user_files::UserFile;
+use crate::Node;
+use crate::access::user_change::{UserChange, has_same_users};
+use crate::cluster::capabilities::Capability;
+use crate::common::batch::ReplyTo;
+use crate::common::reply_queue::ReplyQueue;
+use kvorum_base::id::NodeId;
+use kvorum_config::error::SetupError;
+use kvorum_meta::message::{MetaMessage, MetaRequest};
+use kvorum_meta::users::UserDocument;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::{Instant, sleep, timeout};
+use kvorum_runtime::{info, warn};
+use kvorum_storage::node_state::user_files::UserFile;
 
 use super::commands::with_error_code;
 
@@ -51,7 +50,7 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The state of the users' replication on one node.
 #[derive(Debug, Default)]
-pub(in crate::node) struct UserReplication {
+pub(crate) struct UserReplication {
     /// The version that each linked peer enforces, once it has reported one.
     peers: Mutex<BTreeMap<NodeId, Option<u64>>>,
     /// The version that this node has reported.
@@ -67,7 +66,7 @@ impl Node {
     ///
     /// # Errors
     /// The stored users cannot be read, or would become too large.
-    pub(crate) async fn load_users(&self, file: Option<UserDocument>) -> io::Result<()> {
+    pub async fn load_users(&self, file: Option<UserDocument>) -> io::Result<()> {
         let node_state = &self.engine.node_state;
         let stored = node_state.users(UserFile::Users)?;
         let before = match stored.version {
@@ -91,7 +90,7 @@ impl Node {
     }
 
     /// Starts the replication, and returns once logins can be decided.
-    pub(in crate::node) async fn start_users(self: &Arc<Node>) {
+    pub(crate) async fn start_users(self: &Arc<Node>) {
         spawn(self.clone().report_users_loop());
         let is_compared = || {
             let peers = self.users.peers.lock();
@@ -170,10 +169,7 @@ impl Node {
     ///
     /// # Errors
     /// It would not; the reason to reject its link.
-    pub(in crate::node) fn check_peer_users(
-        &self,
-        supports_users: bool,
-    ) -> Result<(), &'static str> {
+    pub(crate) fn check_peer_users(&self, supports_users: bool) -> Result<(), &'static str> {
         match supports_users || self.access.document().version == 0 {
             true => Ok(()),
             false => Err("the cluster has ACL users, which the peer's release ignores; upgrade it"),
@@ -182,16 +178,16 @@ impl Node {
 
     /// Records a new link to a peer that supports users. Call it before the peer counts as
     /// contacted, so that a starting node waits for its users.
-    pub(in crate::node) fn expect_users(&self, peer: NodeId) {
+    pub(crate) fn expect_users(&self, peer: NodeId) {
         self.users.peers.lock().insert(peer, None);
     }
 
     /// Sends the users on that link, once it carries messages.
-    pub(in crate::node) fn send_users(&self, peer: NodeId) {
+    pub(crate) fn send_users(&self, peer: NodeId) {
         self.send_meta_message(peer, &MetaMessage::Users((*self.access.document()).clone()));
     }
 
-    pub(in crate::node) fn on_users_link_down(&self, peer: NodeId) {
+    pub(crate) fn on_users_link_down(&self, peer: NodeId) {
         self.users.peers.lock().remove(&peer);
     }
 
@@ -212,14 +208,14 @@ impl Node {
 
     /// A member that may not enforce users: it runs an older release, or has not been reached.
     /// There is none once the cluster has users.
-    pub(crate) fn member_without_users(&self) -> Option<NodeId> {
+    pub fn member_without_users(&self) -> Option<NodeId> {
         let member = self.replication.member_without(Capability::Users);
         member.filter(|_| self.access.document().version == 0)
     }
 
     /// Changes the cluster's users. The reply goes to the next position in `replies`: for a
     /// deletion the number of deleted users, otherwise OK.
-    pub(crate) fn change_users(
+    pub fn change_users(
         self: &Arc<Node>,
         change: UserChange,
         protocol: Protocol,
@@ -271,7 +267,7 @@ impl Node {
 
     /// Records the users that ACL SAVE has written, so that the next start does not take them for
     /// an edit.
-    pub(crate) async fn record_saved_file(&self, users: UserDocument) {
+    pub async fn record_saved_file(&self, users: UserDocument) {
         let _turn = self.users.unrecorded_file.lock().await;
         self.record_file(users).await;
     }

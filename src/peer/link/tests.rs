@@ -7,23 +7,23 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, Join, join};
 use tokio::net::TcpStream;
 
-use crate::base::id::VnodeId;
-use crate::base::wire::WireWrite;
-use crate::peer::frame::{self, MessageBatch};
-use crate::peer::gossip_link::GossipSendResult;
-use crate::peer::handshake_error::RejectReason;
-use crate::peer::identity::{ClusterNameHash, HandshakeIdentity, ProofKey};
-use crate::peer::inbox::{LinkRejection, PersistFuture};
-use crate::peer::keyring::Keyring;
-use crate::peer::message::Message;
-use crate::peer::options::ClusterSecret;
-use crate::peer::outbox::OutboxError;
-use crate::peer::protection::ChannelBinding;
-use crate::runtime::time::Instant;
+use crate::frame::{self, MessageBatch};
+use crate::gossip_link::GossipSendResult;
+use crate::handshake_error::RejectReason;
+use crate::identity::{ClusterNameHash, HandshakeIdentity, ProofKey};
+use crate::inbox::{LinkRejection, PersistFuture};
+use crate::keyring::Keyring;
+use crate::message::Message;
+use crate::options::ClusterSecret;
+use crate::outbox::OutboxError;
+use crate::protection::ChannelBinding;
+use kvorum_base::id::VnodeId;
+use kvorum_base::wire::WireWrite;
+use kvorum_runtime::time::Instant;
 
 use super::*;
 
-type RawSocket = Join<crate::net::stream::StreamReader, StreamWriter>;
+type RawSocket = Join<kvorum_net::stream::StreamReader, StreamWriter>;
 
 /// A callback that the handler received.
 #[derive(Clone, PartialEq, Debug)]

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use crate::base::id::VnodeId;
-use crate::peer::frame::MessageBatch;
-use crate::peer::stream_receiver::StreamReceiver;
+use crate::frame::MessageBatch;
+use crate::stream_receiver::StreamReceiver;
+use kvorum_base::id::VnodeId;
 
 use super::*;
 

@@ -5,13 +5,13 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::base::id::NodeId;
-use crate::base::time::MonotonicMs;
-use crate::raft::config::RaftConfig;
-use crate::raft::leader::APPEND_SIZE;
-use crate::raft::log::{LogIndex, RaftLog, RaftSnapshot};
-use crate::raft::message::{Message, RaftRpc};
-use crate::raft::state_machine::{Effect, HardState, LogStorage, Raft, RaftTiming};
+use crate::config::RaftConfig;
+use crate::leader::APPEND_SIZE;
+use crate::log::{LogIndex, RaftLog, RaftSnapshot};
+use crate::message::{Message, RaftRpc};
+use crate::state_machine::{Effect, HardState, LogStorage, Raft, RaftTiming};
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
 
 const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 100, election_timeout_ms: 600 };
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

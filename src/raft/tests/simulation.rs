@@ -6,16 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use crate::base::id::NodeId;
-use crate::base::rng::SplitMix64;
-use crate::base::tests::seeds::run_seeds;
-use crate::base::time::MonotonicMs;
 use bytes::Bytes;
+use kvorum_base::id::NodeId;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::tests::seeds::run_seeds;
+use kvorum_base::time::MonotonicMs;
 
-use crate::raft::config::RaftConfig;
-use crate::raft::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
-use crate::raft::message::{Message, RaftRpc};
-use crate::raft::state_machine::{Effect, HardState, Raft, RaftRule, RaftTiming};
+use crate::config::RaftConfig;
+use crate::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
+use crate::message::{Message, RaftRpc};
+use crate::state_machine::{Effect, HardState, Raft, RaftRule, RaftTiming};
 
 const NODES: u16 = 5;
 const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 50, election_timeout_ms: 250 };
@@ -96,7 +96,7 @@ struct RunStats {
 
 fn digest(entry: &LogEntry) -> u64 {
     let mut bytes = Vec::new();
-    crate::raft::message::put_entry(&mut bytes, entry);
+    crate::message::put_entry(&mut bytes, entry);
     mix(&bytes)
 }
 

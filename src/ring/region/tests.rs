@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::contract::Contract;
-use crate::ring::topology::Topology;
+use crate::contract::Contract;
+use crate::topology::Topology;
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::*;
 

@@ -12,13 +12,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::keyspace_ring::{KeyspaceRing, Ring, SHARDS_MAX};
-use crate::ring::layout::Layout;
-use crate::ring::member::Member;
-use crate::ring::planner::{Assignment, plan};
-use crate::ring::region::Regions;
+use crate::keyspace_ring::{KeyspaceRing, Ring, SHARDS_MAX};
+use crate::layout::Layout;
+use crate::member::Member;
+use crate::planner::{Assignment, plan};
+use crate::region::Regions;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::{Placement, Topology};
 
@@ -36,12 +36,12 @@ impl GroupId {
     }
 
     /// Whether it is one of several groups of its keyspace.
-    pub(crate) const fn is_shard(self) -> bool {
+    pub const fn is_shard(self) -> bool {
         self.0 >= Self::FIRST_SHARD
     }
 
     /// The epoch at which its keyspace was created; 0 for the default one.
-    pub(crate) const fn epoch(self) -> u64 {
+    pub const fn epoch(self) -> u64 {
         if self.is_shard() { (self.0 - Self::FIRST_SHARD) / 100 } else { self.0 }
     }
 }
@@ -68,7 +68,7 @@ impl GroupSpec {
     }
 
     /// Its keyspace and shard, for messages.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let shard = self.shard.map_or(String::new(), |index| format!(", shard {index}"));
         format!("keyspace \"{}\"{shard}", self.prefix.escape_ascii())
     }
@@ -95,7 +95,7 @@ pub(super) fn plan_shards(
 
 impl Topology {
     /// All groups, those of the default keyspace first.
-    pub(crate) fn groups(&self) -> Vec<GroupSpec> {
+    pub fn groups(&self) -> Vec<GroupSpec> {
         let keyspaces = self.keyspaces.all().iter();
         let keyspaces = keyspaces.map(|one| (one.since, &one.prefix[..], one.ring, one.contract));
         let mut groups = Vec::new();
@@ -115,12 +115,12 @@ impl Topology {
     }
 
     /// Whether a ring is at level `linear`.
-    pub(crate) fn is_linear(&self, ring: Ring) -> bool {
+    pub fn is_linear(&self, ring: Ring) -> bool {
         self.contracts_in(ring).any(|contract| contract.linear_fsync().is_some())
     }
 
     /// Whether a ring is several groups.
-    pub(crate) fn is_sharded(&self, ring: Ring) -> bool {
+    pub fn is_sharded(&self, ring: Ring) -> bool {
         ring.map(KeyspaceRing::layout).or(self.layout) == Some(Layout::Spread)
             && self.is_linear(ring)
     }
@@ -132,7 +132,7 @@ impl Topology {
 
     /// Turns a first topology into that of a cluster founded with `--level linear --layout spread`.
     #[must_use]
-    pub(crate) fn with_initial_shards(mut self) -> Topology {
+    pub fn with_initial_shards(mut self) -> Topology {
         let plan_region = |members: &[Member], n| plan_shards(members, self.main_vnodes(), n, None);
         let planned = self.regions.plan(0, &self.members, self.contract.n(), plan_region);
         for (placement, list) in self.table.iter_mut().zip(planned.lists) {
@@ -142,14 +142,14 @@ impl Topology {
     }
 
     /// The members that should be the replicas of a group.
-    pub(crate) fn planned_replicas(&self, group: &GroupSpec) -> BTreeSet<NodeId> {
+    pub fn planned_replicas(&self, group: &GroupSpec) -> BTreeSet<NodeId> {
         let Placement { replicas, pending, .. } = self.placement(group.home());
         let planned = if pending.is_empty() { replicas } else { pending };
         self.quorum_groups(group.home(), planned).into_iter().flatten().collect()
     }
 
     /// The members outside the regions that may store a group.
-    pub(crate) fn barred_members(&self, group: &GroupSpec) -> BTreeSet<NodeId> {
+    pub fn barred_members(&self, group: &GroupSpec) -> BTreeSet<NodeId> {
         let scope = self.scope_at(group.home());
         let is_barred = |one: &&Member| scope.is_some_and(|scope| !scope.allows(&one.region));
         self.members.iter().filter(is_barred).map(|member| member.node).collect()
@@ -157,7 +157,7 @@ impl Topology {
 
     /// How much each replica should lead: 1 in the group's home region, and 2 for the first of
     /// those in a shard's list, which the planner has balanced.
-    pub(crate) fn leader_ranks(&self, group: &GroupSpec) -> BTreeMap<NodeId, u8> {
+    pub fn leader_ranks(&self, group: &GroupSpec) -> BTreeMap<NodeId, u8> {
         let home = self.scope_at(group.home()).and_then(|scope| scope.home.region());
         let (Placement { replicas, pending, .. }, planned) =
             (self.placement(group.home()), self.planned_replicas(group));
@@ -173,7 +173,7 @@ impl Topology {
 
     /// The same rings and keyspaces with `node` as the only member. A group's leader runs commands
     /// by it, as a single node would.
-    pub(crate) fn restricted_to(&self, node: NodeId) -> Topology {
+    pub fn restricted_to(&self, node: NodeId) -> Topology {
         let mut members = self.members.clone();
         members.retain(|member| member.node == node);
         members.iter_mut().for_each(|member| member.weight = 1);

@@ -8,10 +8,10 @@
 
 use std::cmp::Reverse;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::layout::Layout;
-use crate::ring::member::Member;
-use crate::ring::planner::{Assignment, plan};
+use crate::layout::Layout;
+use crate::member::Member;
+use crate::planner::{Assignment, plan};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::{Placement, Topology};
 

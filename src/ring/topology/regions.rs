@@ -1,11 +1,11 @@
 //! The regions of a topology: which replicas count quorums together, and what a move asks of each
 //! region.
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::contract::{ConsistencyLevel, Contract};
-use crate::ring::keyspace_ring::{Ring, first_vnode};
-use crate::ring::member::{DEFAULT_REGION, Member};
-use crate::ring::region::{Home, RegionError, Regions, RingScope, ScopeOptions};
+use crate::contract::{ConsistencyLevel, Contract};
+use crate::keyspace_ring::{Ring, first_vnode};
+use crate::member::{DEFAULT_REGION, Member};
+use crate::region::{Home, RegionError, Regions, RingScope, ScopeOptions};
+use kvorum_base::id::{NodeId, VnodeId};
 
 use super::main_ring::is_same_set;
 use super::{MigrationStage, Placement, Topology};

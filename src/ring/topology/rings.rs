@@ -2,15 +2,15 @@
 
 use std::ops::Range;
 
-use crate::base::id::VnodeId;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::contract::Contract;
-use crate::ring::keyspace_ring::{KeyspaceRing, Ring, decode_ring, first_vnode, put_ring};
-use crate::ring::layout::Layout;
-use crate::ring::member::Member;
-use crate::ring::planner::{Assignment, plan};
-use crate::ring::prefix_move::{MovePhase, PrefixMove, decode_prefix_move, put_prefix_move};
-use crate::ring::region::RingScope;
+use crate::contract::Contract;
+use crate::keyspace_ring::{KeyspaceRing, Ring, decode_ring, first_vnode, put_ring};
+use crate::layout::Layout;
+use crate::member::Member;
+use crate::planner::{Assignment, plan};
+use crate::prefix_move::{MovePhase, PrefixMove, decode_prefix_move, put_prefix_move};
+use crate::region::RingScope;
+use kvorum_base::id::VnodeId;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::groups::plan_shards;
 use super::main_ring::plan_together;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use parking_lot::lock_api::{GuardNoSend, RawMutex, RawMutexTimed, RawRwLock};
 use tokio::sync::Notify;
 
-use crate::runtime::lock::MutexGuard;
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
+use crate::lock::MutexGuard;
+use crate::thread;
+use crate::time::Instant;
 
 use super::{block_on, is_running, sleep_until};
 

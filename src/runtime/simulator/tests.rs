@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use crate::runtime::lock::Condvar;
-use crate::runtime::{task, thread, time};
+use crate::lock::Condvar;
+use crate::{task, thread, time};
 
 use super::*;
 

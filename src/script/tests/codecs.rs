@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use proptest::prelude::*;
 
 use super::hostile_scripts::{MockHost, engine, run};
-use crate::script::engine::{ScriptEngine, ScriptOutcome};
+use crate::engine::{ScriptEngine, ScriptOutcome};
 
 /// A value as Lua source. Keys are strings, so that tables are not mistaken for sparse arrays.
 fn value() -> impl Strategy<Value = String> {

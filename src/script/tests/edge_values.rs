@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 
 use super::hostile_scripts::{MEMORY_MAX, MockHost, engine, is_one_reply, run, with_stack};
-use crate::resp::reply::{Protocol, Reply};
-use crate::script::engine::{ScriptEngine, ScriptRequest};
-use crate::script::flags::RunConditions;
-use crate::script::source::ScriptSource;
+use crate::engine::{ScriptEngine, ScriptRequest};
+use crate::flags::RunConditions;
+use crate::source::ScriptSource;
+use kvorum_resp::reply::{Protocol, Reply};
 
 const CALLS_PER_FUNCTION: usize = 60;
 

@@ -5,24 +5,22 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
 
-use crate::resp::reply::{Protocol, Reply};
-use crate::script::engine::{Options, STACK_SIZE, ScriptEngine, ScriptOutcome, ScriptRequest};
-use crate::script::flags::RunConditions;
-use crate::script::host::{
-    CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
-};
-use crate::script::poll_hook::request_poll;
-use crate::script::source::ScriptSource;
+use crate::engine::{Options, STACK_SIZE, ScriptEngine, ScriptOutcome, ScriptRequest};
+use crate::flags::RunConditions;
+use crate::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
+use crate::poll_hook::request_poll;
+use crate::source::ScriptSource;
+use kvorum_resp::reply::{Protocol, Reply};
 
 pub(super) const MEMORY_MAX: usize = 16 << 20;
 
 /// Replies to `many` with a long array and to other commands with a status, aborts the run at
 /// `stop`, and kills it after some polls. `request` requests a poll, and `tick` one that kills.
 #[derive(Default)]
-pub(in crate::script) struct MockHost {
+pub(crate) struct MockHost {
     /// Number of polls until the script is killed; 0 means never.
     kill_after_polls: u32,
-    pub(in crate::script) calls: u32,
+    pub(crate) calls: u32,
     pub(super) polls: Cell<u32>,
 }
 
@@ -76,12 +74,12 @@ impl LuaHost for MockHost {
     fn log(&mut self, _: ScriptLogLevel, _: &[u8]) {}
 }
 
-pub(in crate::script) fn engine() -> ScriptEngine {
+pub(crate) fn engine() -> ScriptEngine {
     ScriptEngine::new(Options { memory_max: MEMORY_MAX, version: "7.2.0".to_owned() })
 }
 
 /// Runs `text` and returns its outcome and reply.
-pub(in crate::script) fn run(
+pub(crate) fn run(
     engine: &mut ScriptEngine,
     host: &mut MockHost,
     text: impl AsRef<[u8]>,

@@ -2,7 +2,7 @@
 //! Each is small enough to finish if its limit is missing.
 
 use super::hostile_scripts::{MockHost, assert_replies, engine, run};
-use crate::script::library::FunctionLibrary;
+use crate::library::FunctionLibrary;
 
 /// Defines `s` of a megabyte, and `t` that has it 60 times.
 const LARGE: &str = "local s, t = ('x'):rep(1e6), {} for i = 1, 60 do t[i] = s end";

@@ -1,7 +1,7 @@
 //! Polls that the host requests, as its timer does while an operation is slow.
 
 use super::hostile_scripts::{MockHost, engine, run};
-use crate::script::poll_hook::{is_poll_requested, request_poll};
+use crate::poll_hook::{is_poll_requested, request_poll};
 
 const KILLED: &str = "-ERR Script killed by user";
 
@@ -57,8 +57,8 @@ fn request_between_runs_is_ignored() {
 fn timer_ends_a_few_slow_operations() {
     use std::time::Duration;
 
-    use crate::runtime::cpu_timer::CpuTimer;
-    use crate::script::engine::{Options, ScriptEngine};
+    use crate::engine::{Options, ScriptEngine};
+    use kvorum_runtime::cpu_timer::CpuTimer;
 
     const SETUP: &str = "local s = ('1'):rep(2e7) local u = s .. '2'";
     let mut engine = ScriptEngine::new(Options { memory_max: 1 << 30, version: String::new() });

@@ -3,32 +3,32 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::acl::selector::Selector;
-use crate::command::acl::user::{DEFAULT_USER, User, is_valid_name};
-use crate::command::spec::Spec;
-use crate::command::spec::flags::AclCategory;
-use crate::command::spec::handler::Acl;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::table::{self, error};
-use crate::config::acl::write_acl_file;
-use crate::config::secret::random_hex;
-use crate::node::access::denial_log::DenialEntry;
-use crate::node::access::user_change::{UserChange, document_of};
-use crate::node::common::Submitted;
-use crate::resp::reply::Reply;
-use crate::runtime::task::{RuntimeHandle, block_in_place};
+use kvorum_command::acl::selector::Selector;
+use kvorum_command::acl::user::{DEFAULT_USER, User, is_valid_name};
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::flags::AclCategory;
+use kvorum_command::spec::handler::Acl;
+use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_command::table::{self, error};
+use kvorum_config::acl::write_acl_file;
+use kvorum_config::secret::random_hex;
+use kvorum_node::access::denial_log::DenialEntry;
+use kvorum_node::access::user_change::{UserChange, document_of};
+use kvorum_node::common::Submitted;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::{RuntimeHandle, block_in_place};
 
 use super::ErrorLine;
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::flow_control::ExpectedReply;
-use crate::server::user_source::{OPEN_PEER_PORT, read_users, rule_options};
+use crate::Server;
+use crate::session::Session;
+use crate::session::flow_control::ExpectedReply;
+use crate::user_source::{OPEN_PEER_PORT, read_users, rule_options};
 
 const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file. Users are \
     stored without one; set aclfile to load or save them as text.";
 
 /// Runs one of ACL's subcommands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Acl,

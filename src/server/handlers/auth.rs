@@ -3,22 +3,21 @@
 //! A client logs in as an ACL user. The Sentinel port has only `default`, with `sentinel-password`.
 //! Invariant: the time a rejection takes does not depend on how much of the password was right.
 
-use tracing::warn;
-
-use crate::base::invisible_chars;
-use crate::command::acl::user::DEFAULT_USER;
-use crate::command::spec::parse::is_keyword;
-use crate::node::access::denial_log::DeniedAccess;
-use crate::node::request::txn::script::REDIS_VERSION;
-use crate::resp::reply::{Protocol, Reply};
-use crate::server::session::admission::LOADING_ERROR;
-use crate::value::number::parse_strict_integer;
+use crate::session::admission::LOADING_ERROR;
+use kvorum_base::invisible_chars;
+use kvorum_command::acl::user::DEFAULT_USER;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_node::access::denial_log::DeniedAccess;
+use kvorum_node::request::txn::script::REDIS_VERSION;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::warn;
+use kvorum_value::number::parse_strict_integer;
 
 use super::client::{INVALID_NAME, is_valid_name};
-use crate::server::Server;
-use crate::server::identity::ServerIdentity;
-use crate::server::origin::ListenerRole;
-use crate::server::session::Session;
+use crate::Server;
+use crate::identity::ServerIdentity;
+use crate::origin::ListenerRole;
+use crate::session::Session;
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
@@ -30,12 +29,7 @@ const NOT_AUTHENTICATED: &str = "NOAUTH HELLO must be called with the client alr
     authenticate the client and select the RESP protocol version at the same time";
 
 /// AUTH \[user\] password.
-pub(in crate::server) fn auth(
-    server: &Server,
-    session: &mut Session,
-    args: &[&[u8]],
-    out: &mut Reply,
-) {
+pub(crate) fn auth(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Reply) {
     let has_password = match session.role {
         ListenerRole::Sentinel => session.settings.sentinel_password.is_some(),
         _ => !server.node.access.table().is_default_open() || server.import_gate.is_closed(),
@@ -144,12 +138,7 @@ impl<'a> HelloArgs<'a> {
 }
 
 /// HELLO [version [AUTH user password] [SETNAME name]]. Takes effect entirely or not at all.
-pub(in crate::server) fn hello(
-    server: &Server,
-    session: &mut Session,
-    args: &[&[u8]],
-    out: &mut Reply,
-) {
+pub(crate) fn hello(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Reply) {
     let hello_args = match HelloArgs::parse(args) {
         Ok(hello_args) => hello_args,
         Err(text) => return out.error(text),

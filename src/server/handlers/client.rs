@@ -3,31 +3,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::command::spec::Spec;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::error::subcommand_syntax_error;
-use crate::command::spec::handler;
-use crate::command::spec::parse::is_keyword;
-use crate::coordinator::blocked_queue::UnblockReason;
-use crate::resp::reply::Reply;
-use crate::value::number::parse_strict_integer;
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::error::subcommand_syntax_error;
+use kvorum_command::spec::handler;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_resp::reply::Reply;
+use kvorum_value::number::parse_strict_integer;
 
 use super::client_filter::{ClientFilter, FilterUse};
 use super::{ErrorLine, parse_timeout, syntax_error, tracking};
-use crate::server::Server;
-use crate::server::client_pause::PauseMode;
-use crate::server::client_registry::{ClientInfo, CloseRequest};
-use crate::server::session::{ReplyMode, Session};
+use crate::Server;
+use crate::client_pause::PauseMode;
+use crate::client_registry::{ClientInfo, CloseRequest};
+use crate::session::{ReplyMode, Session};
 
 /// Longer than any real pause, and small enough not to overflow the clock.
 const PAUSE_MAX: Duration = Duration::from_secs(1 << 32);
 
 /// The error for an invalid client name.
-pub(in crate::server) const INVALID_NAME: &str =
+pub(crate) const INVALID_NAME: &str =
     "ERR Client names cannot contain spaces, newlines or special characters.";
 
 /// Runs one of CLIENT's subcommands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: handler::Client,
@@ -95,7 +95,7 @@ pub(in crate::server) fn run(
 }
 
 /// Whether a text would not break the lines and fields of CLIENT LIST.
-pub(in crate::server) fn is_valid_name(text: &[u8]) -> bool {
+pub(crate) fn is_valid_name(text: &[u8]) -> bool {
     text.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 

@@ -5,13 +5,13 @@
 
 use std::mem::discriminant;
 
-use crate::base::time::UnixMs;
-use crate::command::spec::parse::is_keyword;
-use crate::node::access::user_table::UserTable;
-use crate::value::number::parse_strict_integer;
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_node::access::user_table::UserTable;
+use kvorum_value::number::parse_strict_integer;
 
 use super::{ErrorLine, syntax_error};
-use crate::server::client_registry::ClientInfo;
+use crate::client_registry::ClientInfo;
 
 /// The letters that Redis or Valkey show in the field `flags`.
 const FLAG_LETTERS: &[u8] = b"AbBcdeEiIMNOPrRStTuUx";
@@ -229,8 +229,8 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use super::*;
-    use crate::server::client_registry::ClientRegistry;
-    use crate::server::origin::ConnectionOrigin;
+    use crate::client_registry::ClientRegistry;
+    use crate::origin::ConnectionOrigin;
 
     fn parse(filters: &str) -> Result<ClientFilter<'_>, String> {
         let words: Vec<&[u8]> = filters.split(' ').map(str::as_bytes).collect();

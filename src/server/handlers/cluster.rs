@@ -2,34 +2,34 @@
 //!
 //! These commands change nothing but the connection; the topology is changed with `KV.CLUSTER`.
 
-use crate::base::id::{NodeId, Slot};
-use crate::base::limits::SLOTS;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::handler::Cluster;
-use crate::command::spec::parse::parse_i64;
-use crate::command::txn::specs;
-use crate::node::common::{Submitted, clock};
-use crate::node::request::slot_keys::SlotKeysQuery;
-use crate::peer::state::LinkState;
-use crate::resp::reply::Reply;
-use crate::resp::value;
-use crate::ring::slot::slot_of;
-use crate::ring::topology::Topology;
-use crate::runtime::time::Instant;
+use kvorum_base::id::{NodeId, Slot};
+use kvorum_base::limits::SLOTS;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::handler::Cluster;
+use kvorum_command::spec::parse::parse_i64;
+use kvorum_command::txn::specs;
+use kvorum_node::common::{Submitted, clock};
+use kvorum_node::request::slot_keys::SlotKeysQuery;
+use kvorum_peer::state::LinkState;
+use kvorum_resp::reply::Reply;
+use kvorum_resp::value;
+use kvorum_ring::slot::slot_of;
+use kvorum_ring::topology::Topology;
+use kvorum_runtime::time::Instant;
 
-use crate::server::Server;
-use crate::server::identity::ServerIdentity;
-use crate::server::identity::address_book::AddressBook;
-use crate::server::identity::member_roles::MemberRoles;
-use crate::server::identity::slot_map::SlotMap;
-use crate::server::session::Session;
-use crate::server::session::flow_control::ExpectedReply;
-use crate::server::slot_map_cache::{SlotMapKey, SlotMapVersion};
+use crate::Server;
+use crate::identity::ServerIdentity;
+use crate::identity::address_book::AddressBook;
+use crate::identity::member_roles::MemberRoles;
+use crate::identity::slot_map::SlotMap;
+use crate::session::Session;
+use crate::session::flow_control::ExpectedReply;
+use crate::slot_map_cache::{SlotMapKey, SlotMapVersion};
 
 const DISABLED: &str = "ERR This instance has cluster support disabled";
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     command: Cluster,

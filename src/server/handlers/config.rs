@@ -2,7 +2,7 @@
 //!
 //! | parameter | value |
 //! |---|---|
-//! | a setting of this node | its value; [`crate::config::settings`] says whether it is mutable |
+//! | a setting of this node | its value; [`kvorum_config::settings`] says whether it is mutable |
 //! | a tuning parameter of Redis | what was last set, without any effect |
 //! | another that only Redis has | a constant, which can only be "set" to the same value |
 //!
@@ -10,28 +10,28 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::command::args::glob;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::handler::Config;
-use crate::command::spec::parse::is_keyword;
-use crate::config::descriptor::SettingDescriptor;
-use crate::config::rewrite::rewrite;
-use crate::config::settings::{SETTINGS, Settings};
-use crate::config::tls::TlsSettings;
-use crate::config::tuning::{TUNING, TuningParameter};
-use crate::resp::reply::Reply;
-use crate::runtime::task::block_in_place;
-use crate::value::number::parse_strict_integer;
+use kvorum_command::args::glob;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::handler::Config;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_config::descriptor::SettingDescriptor;
+use kvorum_config::rewrite::rewrite;
+use kvorum_config::settings::{SETTINGS, Settings};
+use kvorum_config::tls::TlsSettings;
+use kvorum_config::tuning::{TUNING, TuningParameter};
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::block_in_place;
+use kvorum_value::number::parse_strict_integer;
 
 use super::info::write_count;
 use super::persistence::SNAPSHOT_DIR;
-use crate::server::Server;
-use crate::server::fd_limit;
-use crate::server::identity::ServerIdentity;
-use crate::server::session::Session;
+use crate::Server;
+use crate::fd_limit;
+use crate::identity::ServerIdentity;
+use crate::session::Session;
 
 /// Runs one of CONFIG's subcommands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Config,
@@ -299,11 +299,11 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    use crate::base::fsync::FsyncPolicy;
-    use crate::config::output_limit::{OutputLimit, SoftLimit};
-    use crate::config::secret::Secret;
-    use crate::config::source::SettingSources;
-    use crate::resp::reply::Protocol;
+    use kvorum_base::fsync::FsyncPolicy;
+    use kvorum_config::output_limit::{OutputLimit, SoftLimit};
+    use kvorum_config::secret::Secret;
+    use kvorum_config::source::SettingSources;
+    use kvorum_resp::reply::Protocol;
 
     fn fresh() -> Settings {
         Settings::read(&SettingSources::default()).expect("the defaults are valid")

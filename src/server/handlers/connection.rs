@@ -1,27 +1,27 @@
 //! Connection commands: PING, ECHO, SELECT, SWAPDB, WAIT, QUIT and RESET, and dispatch to HELLO and
 //! AUTH.
 
-use crate::command::key::database::parse_db_index;
-use crate::command::spec::Spec;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::handler::Connection;
-use crate::command::spec::parse::parse_i64;
-use crate::command::table::error;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::node::request::fan_out::ONE_DATABASE_ERROR;
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::database::Database;
+use kvorum_command::key::database::parse_db_index;
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::handler::Connection;
+use kvorum_command::spec::parse::parse_i64;
+use kvorum_command::table::error;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_node::request::fan_out::ONE_DATABASE_ERROR;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::database::Database;
 
 use super::{auth, parse_timeout, persistence};
-use crate::server::Server;
-use crate::server::origin::ListenerRole;
-use crate::server::session::{ReplyMode, Session};
+use crate::Server;
+use crate::origin::ListenerRole;
+use crate::session::{ReplyMode, Session};
 
 const NO_SWAP: &str = "ERR SWAPDB is not supported: no two nodes could exchange databases at the same \
      moment, nothing was done";
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Connection,

@@ -6,27 +6,27 @@
 
 use smallvec::SmallVec;
 
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Function, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::txn::specs;
-use crate::node::common::function_cache::LIBRARIES_KEY;
-use crate::node::request::txn::busy_script::ScriptKind;
-use crate::node::request::txn::function_library::{query, stats};
-use crate::resp::reply::Reply;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{Function, SessionCommand};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::txn::specs;
+use kvorum_node::common::function_cache::LIBRARIES_KEY;
+use kvorum_node::request::txn::busy_script::ScriptKind;
+use kvorum_node::request::txn::function_library::{query, stats};
+use kvorum_resp::reply::Reply;
 
 use super::scripting::{ScriptCall, call};
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::script_fetch::{LibraryFreshness, reads_libraries};
+use crate::Server;
+use crate::session::Session;
+use crate::session::script_fetch::{LibraryFreshness, reads_libraries};
 
 /// The error while a node of an older release would treat the libraries as a client's key.
-pub(in crate::server) const TOO_OLD: &str = "ERR a node of the cluster runs an earlier release, which has no \
+pub(crate) const TOO_OLD: &str = "ERR a node of the cluster runs an earlier release, which has no \
                                   functions: upgrade it first, nothing was done";
 
 /// The transaction that runs a FUNCTION subcommand, or `None` if this node answers it.
 /// `changes_libraries` means that it follows a command that changes the libraries.
-pub(in crate::server) fn as_txn<'a>(
+pub(crate) fn as_txn<'a>(
     spec: &Spec,
     args: &[&'a [u8]],
     changes_libraries: bool,
@@ -44,7 +44,7 @@ pub(in crate::server) fn as_txn<'a>(
 }
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Function,

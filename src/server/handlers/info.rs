@@ -7,41 +7,41 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::UnixMs;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::Info;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::table::lookup;
-use crate::coordinator::quorum::Quorum;
-use crate::metrics::commands::CommandStats;
-use crate::metrics::counters::MetricSection;
-use crate::node::common::clock;
-use crate::node::common::publish_batch::ChannelKind;
-use crate::node::engine::LoadingStats;
-use crate::node::engine::jobs::JobStats;
-use crate::node::region_status::RegionStatus;
-use crate::node::request::txn::script::REDIS_VERSION;
-use crate::peer::protection::Protection;
-use crate::peer::state::LinkState;
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
-use crate::runtime::host;
-use crate::runtime::time::{Instant, unix_time};
-use crate::storage::allocator::HeapStats;
-use crate::storage::store::key_counts::KeyCounts;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::Info;
+use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_command::table::lookup;
+use kvorum_coordinator::quorum::Quorum;
+use kvorum_metrics::commands::CommandStats;
+use kvorum_metrics::counters::MetricSection;
+use kvorum_node::common::clock;
+use kvorum_node::common::publish_batch::ChannelKind;
+use kvorum_node::engine::LoadingStats;
+use kvorum_node::engine::jobs::JobStats;
+use kvorum_node::region_status::RegionStatus;
+use kvorum_node::request::txn::script::REDIS_VERSION;
+use kvorum_peer::protection::Protection;
+use kvorum_peer::state::LinkState;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_runtime::host;
+use kvorum_runtime::time::{Instant, unix_time};
+use kvorum_storage::allocator::HeapStats;
+use kvorum_storage::store::key_counts::KeyCounts;
 
 use super::kv_status;
 use super::sentinel;
-use crate::server::Server;
-use crate::server::client_registry::ClientInfo;
-use crate::server::identity::ServerIdentity;
-use crate::server::identity::slot_map::replication_offset;
-use crate::server::origin::ListenerRole;
-use crate::server::stats::process;
+use crate::Server;
+use crate::client_registry::ClientInfo;
+use crate::identity::ServerIdentity;
+use crate::identity::slot_map::replication_offset;
+use crate::origin::ListenerRole;
+use crate::stats::process;
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     client: &ClientInfo,
     what: Info,
@@ -179,7 +179,7 @@ const PERCENTILES: [(f64, &str); 3] = [(0.5, "p50"), (0.99, "p99"), (0.999, "p99
 const NON_SCRIPT_SECTIONS: [&str; 3] = ["Quorum", "Linear", "Peers"];
 
 /// The text of INFO for a script, which holds its keys' locks meanwhile.
-pub(in crate::server) fn report_for_script(server: &Server, requested: &[&[u8]]) -> String {
+pub(crate) fn report_for_script(server: &Server, requested: &[&[u8]]) -> String {
     report(server, ServerIdentity::for_script(server), |name| {
         is_requested(name, requested) && !NON_SCRIPT_SECTIONS.contains(&name)
     })
@@ -446,7 +446,7 @@ fn write_errorstats(server: &Server, text: &mut InfoWriter) {
 }
 
 /// The number of write commands run so far.
-pub(in crate::server) fn write_count(server: &Server) -> u64 {
+pub(crate) fn write_count(server: &Server) -> u64 {
     let writes =
         |name: &str| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flag::Write));
     let all = server.node.metrics().commands.snapshot();
@@ -742,7 +742,7 @@ fn seconds(since: Instant) -> u64 {
 }
 
 /// The counts of the keys that this node holds as a replica, whichever node coordinates them.
-pub(in crate::server) fn keys_by_database(server: &Server) -> BTreeMap<Database, KeyCounts> {
+pub(crate) fn keys_by_database(server: &Server) -> BTreeMap<Database, KeyCounts> {
     let mut all: BTreeMap<Database, KeyCounts> = BTreeMap::new();
     for vnode in server.node.cluster.topology().vnodes_of(server.node.cluster.id()) {
         for (database, keys) in

@@ -5,21 +5,21 @@
 
 use std::time::Duration;
 
-use crate::coordinator::reachability::Reachability;
-use crate::membership::usage::MemberUsage;
-use crate::metrics::commands::CommandTotals;
-use crate::metrics::counters::MetricKind::{Counter, Gauge};
-use crate::metrics::exposition::MetricSet;
-use crate::node::Node;
-use crate::node::cluster::disk_state::DiskStatus;
-use crate::node::common::clock;
-use crate::node::linear::view::GroupView;
-use crate::node::status::MemberStatus;
-use crate::resp::reply::Reply;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_membership::usage::MemberUsage;
+use kvorum_metrics::commands::CommandTotals;
+use kvorum_metrics::counters::MetricKind::{Counter, Gauge};
+use kvorum_metrics::exposition::MetricSet;
+use kvorum_node::Node;
+use kvorum_node::cluster::disk_state::DiskStatus;
+use kvorum_node::common::clock;
+use kvorum_node::linear::view::GroupView;
+use kvorum_node::status::MemberStatus;
+use kvorum_resp::reply::Reply;
 
 use super::{info, kv_status};
-use crate::server::Server;
-use crate::server::stats::process;
+use crate::Server;
+use crate::stats::process;
 
 /// The error codes that get a series of their own. Scripts can make up others from any data.
 const ERROR_CODES: [&str; 16] = [
@@ -43,15 +43,18 @@ const ERROR_CODES: [&str; 16] = [
 
 /// The answer of KV.READY.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Readiness {
+pub enum Readiness {
+    /// The node serves requests.
     Ready,
+    /// It is replaying its log.
     Loading,
+    /// It is not ready for another reason.
     NotReady,
 }
 
 impl Readiness {
     /// What KV.READY answers now.
-    pub(crate) fn of(server: &Server) -> Readiness {
+    pub fn of(server: &Server) -> Readiness {
         let mut reply = Reply::default();
         kv_status::ready(server, false, &mut reply);
         match &reply.bytes[..] {
@@ -63,7 +66,7 @@ impl Readiness {
 }
 
 /// Adds all metrics of a node. Blocks while a script holds the lock of a vnode.
-pub(crate) fn collect_all(server: &Server, set: &mut MetricSet) {
+pub fn collect_all(server: &Server, set: &mut MetricSet) {
     collect_own(server, set);
     add_members(&server.node, set);
     add_groups(&server.node.linear.views(), set);
@@ -86,7 +89,7 @@ pub(super) fn collect_own(server: &Server, set: &mut MetricSet) {
 }
 
 /// Adds the metrics that exist even before a node has a cluster.
-pub(crate) fn add_readiness(readiness: Readiness, set: &mut MetricSet) {
+pub fn add_readiness(readiness: Readiness, set: &mut MetricSet) {
     set.gauge("ready", "1 if the node serves reads and writes.", readiness == Readiness::Ready);
     set.gauge("loading", "1 while the node loads its data.", readiness == Readiness::Loading);
 }
@@ -149,7 +152,7 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
 }
 
 /// Adds the metrics of disk stalls. It never waits for the disk.
-pub(crate) fn add_disk(disk: DiskStatus, set: &mut MetricSet) {
+pub fn add_disk(disk: DiskStatus, set: &mut MetricSet) {
     set.gauge("disk_stalled", "1 while the disk does not answer in time.", disk.verdict.is_stalled);
     let help = "1 while the node leaves its work to others because of its disk.";
     set.gauge("disk_stepped_down", help, disk.has_stepped_down());

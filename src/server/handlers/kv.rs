@@ -1,24 +1,24 @@
 //! The `KV.*` commands that a session runs itself: R and W overrides (KV.QUORUM), a key's placement
 //! (KV.EXPLAIN), and the comparison of context tokens (KV.COMPARE).
 
-use crate::command::kv::siblings::compare;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::handler::{Kv, SessionCommand};
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::resolve;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::node::request::explain::{KeyExplanation, LocalKeyState};
-use crate::resp::reply::Reply;
-use crate::resp::value::{self, RespValue};
+use kvorum_command::kv::siblings::compare;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::handler::{Kv, SessionCommand};
+use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::resolve;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_node::request::explain::{KeyExplanation, LocalKeyState};
+use kvorum_resp::reply::Reply;
+use kvorum_resp::value::{self, RespValue};
 
 use super::{kv_backup, kv_diagnose, kv_report, kv_ring, kv_status};
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::flow_control::ExpectedReply;
+use crate::Server;
+use crate::session::Session;
+use crate::session::flow_control::ExpectedReply;
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Kv,
@@ -64,7 +64,7 @@ fn parse_overrides<'a, 'b>(
 }
 
 /// The command that a KV.QUORUM with these arguments runs, if there is one.
-pub(in crate::server) fn wrapped_command<'a, 'b>(
+pub(crate) fn wrapped_command<'a, 'b>(
     args: &'b [&'a [u8]],
 ) -> Option<(&'static Spec, &'b [&'a [u8]])> {
     let (_, command) =

@@ -1,4 +1,4 @@
-//! KV.BACKUP: a task runs a connection's [backup](crate::node::backup), and answers its requests in
+//! KV.BACKUP: a task runs a connection's [backup](kvorum_node::backup), and answers its requests in
 //! order. The backup ends with the connection, and at its first error.
 
 use std::sync::Arc;
@@ -6,23 +6,23 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::command::spec::error::CommandError;
-use crate::command::spec::handler::BackupStep;
-use crate::command::spec::parse::is_keyword;
-use crate::node::Node;
-use crate::node::backup::BackupTolerance;
-use crate::node::backup::run::BackupRun;
-use crate::node::common::Submitted;
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::resp::reply::Reply;
-use crate::resp::value::{self, RespValue};
-use crate::runtime::task::spawn;
-use crate::runtime::time::timeout;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::handler::BackupStep;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_node::Node;
+use kvorum_node::backup::BackupTolerance;
+use kvorum_node::backup::run::BackupRun;
+use kvorum_node::common::Submitted;
+use kvorum_node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use kvorum_resp::reply::Reply;
+use kvorum_resp::value::{self, RespValue};
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::timeout;
 
 use super::kv_report::{fields, integer};
-use crate::server::Server;
-use crate::server::session::flow_control::ExpectedReply;
-use crate::server::session::{BackupCall, Session};
+use crate::Server;
+use crate::session::flow_control::ExpectedReply;
+use crate::session::{BackupCall, Session};
 
 /// A backup ends if its client reads nothing for this long, since the nodes keep old values for it.
 const STALL_MAX: Duration = Duration::from_secs(600);

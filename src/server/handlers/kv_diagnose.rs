@@ -1,5 +1,5 @@
 //! KV.DIAGNOSE: collects the members' health reports, and replies with the cluster's
-//! [problems](crate::diagnosis).
+//! [problems](kvorum_diagnosis).
 //!
 //! Between nodes a report is an array of the member's id and the encoded report.
 
@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::diagnosis::diagnose;
-use crate::diagnosis::health_report::HealthReport;
-use crate::diagnosis::problem::Problem;
-use crate::node::Node;
-use crate::node::common::Submitted;
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::health::HealthProbe;
-use crate::resp::decode::decode;
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::value::{self, RespValue};
-use crate::runtime::task::spawn;
+use kvorum_base::id::NodeId;
+use kvorum_diagnosis::diagnose;
+use kvorum_diagnosis::health_report::HealthReport;
+use kvorum_diagnosis::problem::Problem;
+use kvorum_node::Node;
+use kvorum_node::common::Submitted;
+use kvorum_node::common::reply_queue::ReplyBytes;
+use kvorum_node::health::HealthProbe;
+use kvorum_resp::decode::decode;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::value::{self, RespValue};
+use kvorum_runtime::task::spawn;
 
 use super::stall_responder::try_report;
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::flow_control::ExpectedReply;
+use crate::Server;
+use crate::session::Session;
+use crate::session::flow_control::ExpectedReply;
 
 /// The name of the health report between nodes. An earlier release answers it with an error.
 pub(super) const REPORT_KIND: &[u8] = b"health";

@@ -7,26 +7,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::command::spec::handler::Report;
-use crate::metrics::exposition::MetricSet;
-use crate::metrics::latency_buckets::BOUNDS_NS;
-use crate::node::backup;
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::{Submitted, clock};
-use crate::resp::decode::decode;
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::value::{self, RespValue};
-use crate::ring::database::{Database, name_of};
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::Instant;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_command::spec::handler::Report;
+use kvorum_metrics::exposition::MetricSet;
+use kvorum_metrics::latency_buckets::BOUNDS_NS;
+use kvorum_node::backup;
+use kvorum_node::common::reply_queue::ReplyBytes;
+use kvorum_node::common::{Submitted, clock};
+use kvorum_resp::decode::decode;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::value::{self, RespValue};
+use kvorum_ring::database::{Database, name_of};
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::Instant;
 
 use super::stats_sampler::application_calls;
 use super::{info_metrics, kv_diagnose};
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::flow_control::ExpectedReply;
-use crate::server::stats::history::{PeerSample, SAMPLED_METRICS};
+use crate::Server;
+use crate::session::Session;
+use crate::session::flow_control::ExpectedReply;
+use crate::stats::history::{PeerSample, SAMPLED_METRICS};
 
 /// Each report, its name between nodes, and how many seconds a peer has for it.
 const REPORTS: [(Report, &str, u64); 7] = [
@@ -55,7 +55,7 @@ struct ReportWriter {
 }
 
 /// Makes the node answer requests for its reports, until the process ends.
-pub(in crate::server) fn install(server: &Arc<Server>) {
+pub(crate) fn install(server: &Arc<Server>) {
     let writer = Arc::new(ReportWriter { server: server.clone(), latest: Default::default() });
     server.node.executor.set_report_source(move |kind, key| {
         if kind == backup::REPORT_KIND {
@@ -100,7 +100,7 @@ impl ReportWriter {
 }
 
 /// Runs one of KV.REPORT's subcommands.
-pub(in crate::server) fn run(server: &Server, session: &mut Session, what: Report, args: &[&[u8]]) {
+pub(crate) fn run(server: &Server, session: &mut Session, what: Report, args: &[&[u8]]) {
     let &(_, name, timeout_s) = REPORTS.iter().find(|one| one.0 == what).expect("all are listed");
     let key = args.get(2).copied().unwrap_or_default().to_vec();
     let (executor, replies) = (server.node.executor.clone(), session.replies.clone());

@@ -1,14 +1,14 @@
 //! KV.RING: the topology as this node knows it, for programs that draw it.
 
-use crate::base::id::VnodeId;
-use crate::resp::reply::Reply;
-use crate::resp::value::{self, RespValue};
+use kvorum_base::id::VnodeId;
+use kvorum_resp::reply::Reply;
+use kvorum_resp::value::{self, RespValue};
 
 use super::kv_report::{fields, integer};
-use crate::server::Server;
+use crate::Server;
 
 /// Runs KV.RING.
-pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
+pub(crate) fn run(server: &Server, out: &mut Reply) {
     let (node, topology) = (&server.node, server.node.cluster.topology());
     let members = topology.members().iter().map(|member| {
         (

@@ -3,23 +3,23 @@
 //! Each node has its own failure detector, so two nodes may disagree about a third. Showing that is
 //! the command's purpose.
 
-use crate::base::id::NodeId;
-use crate::membership::heartbeat::GossipReport;
-use crate::membership::usage::MemberUsage;
-use crate::node::cluster::members::state_name;
-use crate::node::common::clock;
-use crate::node::linear::view::GroupView;
-use crate::node::status::MemberStatus;
-use crate::resp::reply::Reply;
-use crate::resp::value::{self, RespValue};
-use crate::ring::member::Address;
+use kvorum_base::id::NodeId;
+use kvorum_membership::heartbeat::GossipReport;
+use kvorum_membership::usage::MemberUsage;
+use kvorum_node::cluster::members::state_name;
+use kvorum_node::common::clock;
+use kvorum_node::linear::view::GroupView;
+use kvorum_node::status::MemberStatus;
+use kvorum_resp::reply::Reply;
+use kvorum_resp::value::{self, RespValue};
+use kvorum_ring::member::Address;
 
-use crate::server::Server;
-use crate::server::client_pause::PauseMode;
-use crate::server::session::admission::LOADING_ERROR;
+use crate::Server;
+use crate::client_pause::PauseMode;
+use crate::session::admission::LOADING_ERROR;
 
 /// KV.STATUS: one map per member, sorted by id.
-pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
+pub(crate) fn run(server: &Server, out: &mut Reply) {
     let now = clock::now();
     let topology = server.node.cluster.topology();
     let clients_at = server.node.cluster.client_addresses();
@@ -31,7 +31,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
     let coordinator = server.node.cluster.sole_coordinator();
     let rows = statuses.into_iter().filter_map(|status| {
         let member = topology.member(status.node)?;
-        let since = |at: crate::base::time::UnixMs| now.0.saturating_sub(at.0);
+        let since = |at: kvorum_base::time::UnixMs| now.0.saturating_sub(at.0);
         let known = || Address { host: member.host.clone(), port: member.client_port };
         let address = clients_at.get(&status.node).cloned().unwrap_or_else(known);
         let mut row = member_map(address, &status, status.last_exchange.map(since));
@@ -63,7 +63,7 @@ pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
 
 /// KV.READY: whether clients should be sent here. Only an authenticated client gets the reason why
 /// not.
-pub(in crate::server) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
+pub(crate) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
     match server.node.repair.unready_reason() {
         _ if server.node.engine.is_loading() || server.import_gate.is_closed() => {
             out.error(LOADING_ERROR)
@@ -80,7 +80,7 @@ pub(in crate::server) fn ready(server: &Server, is_authenticated: bool, out: &mu
 }
 
 /// Replaces line breaks, which would end the reply or start a new field.
-pub(in crate::server) fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     text.replace(['\r', '\n'], " ")
 }
 
@@ -153,7 +153,7 @@ fn group_map(group: &GroupView) -> RespValue {
 }
 
 /// A member's line in INFO: its name and its fields.
-pub(in crate::server) fn info_line(status: &MemberStatus) -> (String, String) {
+pub(crate) fn info_line(status: &MemberStatus) -> (String, String) {
     let own = status.report.unwrap_or_default();
     let MemberUsage { memory, disk } = own.fullness.unwrap_or_default();
     let exchanged_s = status.last_exchange.map_or(-1, |at| {

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use crate::command::spec::handler;
-use crate::metrics::commands::CommandStats;
-use crate::resp::reply::Reply;
+use kvorum_command::spec::handler;
+use kvorum_metrics::commands::CommandStats;
+use kvorum_resp::reply::Reply;
 
-use crate::server::Server;
-use crate::server::stats::latency::{LatencyMonitor, LatencySample, LatencySeries, seconds_now};
+use crate::Server;
+use crate::stats::latency::{LatencyMonitor, LatencySample, LatencySeries, seconds_now};
 
 /// The columns of a graph.
 const COLUMNS: usize = 80;
@@ -116,12 +116,7 @@ impl LatencyMonitor {
 }
 
 /// Runs one of LATENCY's subcommands.
-pub(in crate::server) fn run(
-    server: &Server,
-    what: handler::Latency,
-    args: &[&[u8]],
-    out: &mut Reply,
-) {
+pub(crate) fn run(server: &Server, what: handler::Latency, args: &[&[u8]], out: &mut Reply) {
     use handler::Latency::{Doctor, Graph, Histogram, History, Latest, Reset};
     let latency = &server.latency;
     let mut events = latency.0.lock();
@@ -218,7 +213,7 @@ fn histogram(cost: &CommandStats, out: &mut Reply) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::stats::latency::SAMPLES_MAX;
+    use crate::stats::latency::SAMPLES_MAX;
 
     #[test]
     fn longest_spike_of_each_second_is_kept() {

@@ -1,15 +1,15 @@
 //! MEMORY DOCTOR, STATS, MALLOC-STATS and PURGE.
 
-use crate::base::size::format_bytes;
-use crate::command::spec::handler;
-use crate::node::engine::MemoryStats;
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
-use crate::storage::allocator::HeapStats;
+use kvorum_base::size::format_bytes;
+use kvorum_command::spec::handler;
+use kvorum_node::engine::MemoryStats;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_storage::allocator::HeapStats;
 
 use super::info::keys_by_database;
-use crate::server::Server;
-use crate::server::stats::process;
+use crate::Server;
+use crate::stats::process;
 
 /// Below this much memory there is nothing to diagnose.
 const DIAGNOSIS_MIN: u64 = 5 << 20;
@@ -27,7 +27,7 @@ const MOSTLY_COLD: &str = "- Cold values: maxmemory is reached and most values a
     so reading them is slower. Raise maxmemory if they are read often.\n";
 
 /// Runs one of MEMORY's reports.
-pub(in crate::server) fn run(server: &Server, what: handler::Memory, out: &mut Reply) {
+pub(crate) fn run(server: &Server, what: handler::Memory, out: &mut Reply) {
     let memory = server.node.engine.memory();
     match what {
         handler::Memory::Doctor => out.verbatim(&advice(

@@ -9,7 +9,7 @@ pub(super) mod config;
 pub(super) mod connection;
 pub(super) mod functions;
 pub(super) mod info;
-pub(crate) mod info_metrics;
+pub mod info_metrics;
 pub(super) mod kv;
 mod kv_backup;
 mod kv_diagnose;
@@ -26,7 +26,7 @@ pub(super) mod scripting;
 pub(super) mod sentinel;
 pub(super) mod sentinel_events;
 pub(super) mod slowlog;
-pub(crate) mod stall_responder;
+pub mod stall_responder;
 pub(super) mod stats_sampler;
 pub(super) mod sync;
 pub(super) mod tracking;
@@ -34,14 +34,14 @@ pub(super) mod transaction;
 
 use std::time::Duration;
 
-use crate::command::spec::error::CommandError;
-use crate::node::common::clock;
-use crate::value::number::parse_strict_integer;
+use kvorum_command::spec::error::CommandError;
+use kvorum_node::common::clock;
+use kvorum_value::number::parse_strict_integer;
 
 /// The error reply of a rejected command. Nothing was done.
-pub(in crate::server) type ErrorLine = Vec<u8>;
+pub(crate) type ErrorLine = Vec<u8>;
 
-pub(in crate::server) fn syntax_error() -> ErrorLine {
+pub(crate) fn syntax_error() -> ErrorLine {
     CommandError::Syntax.line()
 }
 

@@ -1,17 +1,17 @@
 //! MONITOR: streams the commands of this node's clients.
 
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::SessionCommand;
-use crate::command::spec::{ExecKind, Spec};
-use crate::resp::reply::Reply;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::SessionCommand;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_resp::reply::Reply;
 
 use super::scripting::ScriptCall;
-use crate::server::Server;
-use crate::server::session::Session;
+use crate::Server;
+use crate::session::Session;
 
 impl Session {
     /// Runs MONITOR. As in Redis, a client that is already monitoring gets no reply.
-    pub(in crate::server) fn start_monitor(&mut self, server: &Server, out: &mut Reply) {
+    pub(crate) fn start_monitor(&mut self, server: &Server, out: &mut Reply) {
         if !self.is_monitor {
             self.is_monitor = true;
             self.enable_pushes();
@@ -24,7 +24,7 @@ impl Session {
 
 /// When a command is sent to the monitors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) enum MonitorTiming {
+pub(crate) enum MonitorTiming {
     /// Before it runs, so that the commands it calls appear after it.
     Before,
     /// Once it has run.
@@ -33,7 +33,7 @@ pub(in crate::server) enum MonitorTiming {
 }
 
 impl MonitorTiming {
-    pub(in crate::server) fn of(spec: &Spec) -> MonitorTiming {
+    pub(crate) fn of(spec: &Spec) -> MonitorTiming {
         match spec.run {
             ExecKind::Session(own @ (SessionCommand::Script(_) | SessionCommand::Function(_)))
                 if ScriptCall::of(own).is_some() =>

@@ -1,25 +1,20 @@
 //! Which of a connection's requests a CLIENT PAUSE holds up.
 
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Kv, SessionCommand, Transaction};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::resolve;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{Kv, SessionCommand, Transaction};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::resolve;
 
 use super::kv;
 use super::scripting::ScriptCall;
-use crate::server::Server;
-use crate::server::client_pause::PauseMode;
-use crate::server::session::Session;
+use crate::Server;
+use crate::client_pause::PauseMode;
+use crate::session::Session;
 
 impl Session {
     /// Whether a pause in this mode holds up a request.
     #[cold]
-    pub(in crate::server) fn is_paused(
-        &self,
-        server: &Server,
-        mode: PauseMode,
-        args: &[&[u8]],
-    ) -> bool {
+    pub(crate) fn is_paused(&self, server: &Server, mode: PauseMode, args: &[&[u8]]) -> bool {
         match mode {
             // A probe must be able to tell a paused node from a hung one.
             PauseMode::All => !resolve(args).is_ok_and(|spec| spec.name == "kv.ready"),

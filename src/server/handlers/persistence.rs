@@ -9,30 +9,30 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::command::spec::error::CommandError;
-use crate::command::spec::handler::PersistenceCommand;
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::node::common::Submitted;
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::task::spawn;
-use crate::runtime::time::Instant;
-use crate::value::number::parse_strict_integer;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::handler::PersistenceCommand;
+use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_node::common::Submitted;
+use kvorum_node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::Instant;
+use kvorum_value::number::parse_strict_integer;
 
 use super::info::write_count;
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::flow_control::ExpectedReply;
+use crate::Server;
+use crate::session::Session;
+use crate::session::flow_control::ExpectedReply;
 
 /// The snapshot's directory, inside the data directory.
-pub(in crate::server) const SNAPSHOT_DIR: &str = "snapshot";
+pub(crate) const SNAPSHOT_DIR: &str = "snapshot";
 
 const NOT_SHUT_DOWN: &str = "ERR Errors trying to SHUTDOWN. Check logs.";
 
 const SAVE_IN_PROGRESS: &str = "ERR Background save already in progress";
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: PersistenceCommand,
@@ -59,7 +59,7 @@ pub(in crate::server) fn run(
 
 /// Runs WAITAOF: counts the disks that hold all earlier writes, and reports one as local and the
 /// rest as replicas. All replicas are equivalent, so this node's disk need not be among them.
-pub(in crate::server) fn waitaof<'a>(
+pub(crate) fn waitaof<'a>(
     server: &Server,
     session: &mut Session,
     args: &[&'a [u8]],

@@ -1,20 +1,20 @@
 //! Pub/sub commands: SUBSCRIBE and its variants, PUBLISH and PUBSUB.
 //!
-//! Messages reach a subscriber at any time, through [`crate::node::common::reply_queue`].
+//! Messages reach a subscriber at any time, through [`kvorum_node::common::reply_queue`].
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::base::limits::CHANNEL_SIZE_MAX;
-use crate::command::spec::handler::Pubsub;
-use crate::node::common::publish_batch::ChannelKind;
-use crate::resp::reply::Reply;
+use kvorum_base::limits::CHANNEL_SIZE_MAX;
+use kvorum_command::spec::handler::Pubsub;
+use kvorum_node::common::publish_batch::ChannelKind;
+use kvorum_resp::reply::Reply;
 
 use super::sentinel_events::is_event_topic;
-use crate::server::Server;
-use crate::server::origin::ListenerRole;
-use crate::server::session::Session;
+use crate::Server;
+use crate::origin::ListenerRole;
+use crate::session::Session;
 
 /// Maximum subscriptions of a connection to the Sentinel port, which no other limit covers.
 const SENTINEL_SUBSCRIPTIONS_MAX: usize = 64;
@@ -22,7 +22,7 @@ const SENTINEL_SUBSCRIPTIONS_MAX: usize = 64;
 const LONG_NAME: &str = "ERR the name of a channel is longer than 64 KiB, nothing was done";
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Pubsub,

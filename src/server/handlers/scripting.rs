@@ -1,6 +1,6 @@
 //! EVAL, EVALSHA, their read-only variants, and SCRIPT.
 //!
-//! A script runs as a transaction ([`crate::command::txn`]): its source is sent to the coordinator
+//! A script runs as a transaction ([`kvorum_command::txn`]): its source is sent to the coordinator
 //! of its keys.
 
 use std::sync::Arc;
@@ -8,21 +8,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::command::spec::Spec;
-use crate::command::spec::handler::{Function, Script, SessionCommand};
-use crate::command::txn::{ScriptScope, specs};
-use crate::node::request::txn::TxnBody;
-use crate::node::request::txn::busy_script::ScriptKind;
-use crate::node::request::txn::script::ScriptArgs;
-use crate::resp::reply::Reply;
-use crate::script::flags::ScriptFlag;
-use crate::script::library::FunctionLibrary;
-use crate::script::source::{ScriptSha, ScriptSource};
-use crate::value::number::parse_strict_integer;
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::handler::{Function, Script, SessionCommand};
+use kvorum_command::txn::{ScriptScope, specs};
+use kvorum_node::request::txn::TxnBody;
+use kvorum_node::request::txn::busy_script::ScriptKind;
+use kvorum_node::request::txn::script::ScriptArgs;
+use kvorum_resp::reply::Reply;
+use kvorum_script::flags::ScriptFlag;
+use kvorum_script::library::FunctionLibrary;
+use kvorum_script::source::{ScriptSha, ScriptSource};
+use kvorum_value::number::parse_strict_integer;
 
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::script_fetch::is_valid_flush;
+use crate::Server;
+use crate::session::Session;
+use crate::session::script_fetch::is_valid_flush;
 
 const UNKNOWN: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
@@ -34,7 +34,7 @@ const DIGEST_LEN: usize = 40;
 
 /// How a script or a function is called.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::server) struct ScriptCall {
+pub(crate) struct ScriptCall {
     source: ScriptRef,
     is_read_only: bool,
 }
@@ -48,7 +48,7 @@ enum ScriptRef {
 
 impl ScriptCall {
     /// How a command calls a script; `None` if it does not.
-    pub(in crate::server) fn of(what: SessionCommand) -> Option<ScriptCall> {
+    pub(crate) fn of(what: SessionCommand) -> Option<ScriptCall> {
         let (source, is_read_only) = match what {
             SessionCommand::Script(Script::Eval) => (ScriptRef::Text, false),
             SessionCommand::Script(Script::EvalRo) => (ScriptRef::Text, true),
@@ -63,7 +63,7 @@ impl ScriptCall {
 
     /// Whether the script with this text, digest or function name may write. One that this node
     /// does not know may.
-    pub(in crate::server) fn may_write(self, server: &Server, script: &[u8]) -> bool {
+    pub(crate) fn may_write(self, server: &Server, script: &[u8]) -> bool {
         let flags = match self.source {
             _ if self.is_read_only => return false,
             ScriptRef::Text => {
@@ -84,7 +84,7 @@ impl ScriptCall {
     ///
     /// # Errors
     /// The error reply.
-    pub(in crate::server) fn prepare(
+    pub(crate) fn prepare(
         self,
         server: &Server,
         session: &Session,
@@ -170,8 +170,8 @@ fn count(args: &[&[u8]], no_number: &str) -> Result<usize, String> {
 
 /// A resolved script, ready to be sent.
 #[derive(Debug)]
-pub(in crate::server) struct ResolvedScript {
-    pub(in crate::server) spec: &'static Spec,
+pub(crate) struct ResolvedScript {
+    pub(crate) spec: &'static Spec,
     /// `None` for a function of the libraries that the transaction has locked.
     digest: Option<[u8; DIGEST_LEN]>,
     text: Bytes,
@@ -183,7 +183,7 @@ pub(in crate::server) struct ResolvedScript {
 
 impl ResolvedScript {
     /// The arguments of the internal request, built from the client's `args`.
-    pub(in crate::server) fn args<'a>(&'a self, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    pub(crate) fn args<'a>(&'a self, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
         let (keys, argv) = args[3..].split_at(self.key_count);
         let head = [self.spec.name.as_bytes(), args[2]];
         let source = [self.digest.as_slice().as_flattened(), &self.text, args[1]];
@@ -193,7 +193,7 @@ impl ResolvedScript {
 }
 
 /// Runs a script or a function.
-pub(in crate::server) fn call(
+pub(crate) fn call(
     server: &Server,
     session: &mut Session,
     script_call: ScriptCall,
@@ -242,7 +242,7 @@ pub(in crate::server) fn call(
 }
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Script,

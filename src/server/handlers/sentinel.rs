@@ -6,20 +6,20 @@
 //! Invariant: the named master is a node that this node can reach now. Otherwise there is no
 //! answer, and the client asks the next Sentinel.
 
-use crate::base::id::NodeId;
-use crate::command::spec::handler::Sentinel;
-use crate::command::spec::parse::is_keyword;
-use crate::node::cluster::advertised_address::ListenerPorts;
-use crate::node::request::txn::script::REDIS_VERSION;
-use crate::resp::reply::Reply;
-use crate::ring::member::Address;
+use kvorum_base::id::NodeId;
+use kvorum_command::spec::handler::Sentinel;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_node::cluster::advertised_address::ListenerPorts;
+use kvorum_node::request::txn::script::REDIS_VERSION;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::member::Address;
 
-use crate::server::Server;
-use crate::server::client_registry::ClientInfo;
-use crate::server::identity::address_book::AddressBook;
-use crate::server::identity::member_roles::MemberRoles;
-use crate::server::identity::slot_map::replication_offset;
-use crate::server::origin::ListenerRole;
+use crate::Server;
+use crate::client_registry::ClientInfo;
+use crate::identity::address_book::AddressBook;
+use crate::identity::member_roles::MemberRoles;
+use crate::identity::slot_map::replication_offset;
+use crate::origin::ListenerRole;
 
 /// One member as one client sees it.
 #[derive(Debug)]
@@ -209,7 +209,7 @@ fn write_instances(all: impl Iterator<Item = InstanceFields>, out: &mut Reply) {
 }
 
 /// Runs one of SENTINEL's subcommands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     client: &ClientInfo,
     what: Sentinel,

@@ -6,18 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::command::args::glob;
-use crate::node::common::publish_batch::ChannelKind;
-use crate::resp::reply::Reply;
-use crate::ring::member::Address;
-use crate::runtime::time::sleep;
+use kvorum_base::id::NodeId;
+use kvorum_command::args::glob;
+use kvorum_node::common::publish_batch::ChannelKind;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::member::Address;
+use kvorum_runtime::time::sleep;
 
 use super::sentinel::SentinelView;
-use crate::server::Server;
-use crate::server::client_registry::ClientInfo;
-use crate::server::identity::member_roles::MemberRoles;
-use crate::server::origin::ListenerRole;
+use crate::Server;
+use crate::client_registry::ClientInfo;
+use crate::identity::member_roles::MemberRoles;
+use crate::origin::ListenerRole;
 
 /// Interval at which the members' state is compared with the last.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -56,7 +56,7 @@ fn matches_channel(kind: ChannelKind, name: &[u8], channel: &str) -> bool {
 }
 
 /// Sends events to their subscribers, from the first subscription on.
-pub(in crate::server) async fn publish_loop(server: Arc<Server>) {
+pub(crate) async fn publish_loop(server: Arc<Server>) {
     server.sentinel_subscribed.notified().await;
     let mut before = MemberRoles::read(&server);
     // A removed master is no longer in the topology when its successor is announced.

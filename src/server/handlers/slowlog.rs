@@ -1,22 +1,17 @@
 //! SLOWLOG GET, LEN and RESET.
 
-use crate::command::spec::error::subcommand_syntax_error;
-use crate::command::spec::handler;
-use crate::command::spec::parse::parse_i64;
-use crate::resp::reply::Reply;
+use kvorum_command::spec::error::subcommand_syntax_error;
+use kvorum_command::spec::handler;
+use kvorum_command::spec::parse::parse_i64;
+use kvorum_resp::reply::Reply;
 
-use crate::server::Server;
+use crate::Server;
 
 /// The number of entries that SLOWLOG GET returns by default.
 const DEFAULT_COUNT: usize = 10;
 
 /// Runs one of SLOWLOG's subcommands.
-pub(in crate::server) fn run(
-    server: &Server,
-    what: handler::Slowlog,
-    args: &[&[u8]],
-    out: &mut Reply,
-) {
+pub(crate) fn run(server: &Server, what: handler::Slowlog, args: &[&[u8]], out: &mut Reply) {
     let log = &server.slowlog;
     match (what, &args[2..]) {
         (handler::Slowlog::Len, _) => out.integer(log.len() as i64),

@@ -13,18 +13,18 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
 
-use crate::command::spec::handler::Info;
-use crate::command::table::resolve;
-use crate::net::stream::Stream;
-use crate::resp::reply::Reply;
-use crate::resp::scanner::RequestScanner;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::timeout;
-use crate::server::Server;
-use crate::server::client_registry::CloseRequest;
-use crate::server::origin::ConnectionOrigin;
-use crate::server::session::{self, Session, SessionPrelude};
-use crate::storage::log::group_commit::yield_to_queue;
+use crate::Server;
+use crate::client_registry::CloseRequest;
+use crate::origin::ConnectionOrigin;
+use crate::session::{self, Session, SessionPrelude};
+use kvorum_command::spec::handler::Info;
+use kvorum_command::table::resolve;
+use kvorum_net::stream::Stream;
+use kvorum_resp::reply::Reply;
+use kvorum_resp::scanner::RequestScanner;
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::timeout;
+use kvorum_storage::log::group_commit::yield_to_queue;
 
 use super::{info, kv_diagnose, kv_status};
 
@@ -42,7 +42,7 @@ const INPUT_SIZE_MAX: usize = 64 << 10;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs `report`, which takes locks, on another thread. `None` if it is stuck.
-pub(crate) async fn try_report<T: Send + 'static>(
+pub async fn try_report<T: Send + 'static>(
     server: &Arc<Server>,
     report: impl FnOnce(&Server) -> T + Send + 'static,
 ) -> Option<T> {
@@ -57,7 +57,7 @@ pub(crate) async fn try_report<T: Send + 'static>(
 
 /// Closes the clients' connections whenever the node steps down, as its death would. Those of
 /// monitoring tools stay.
-pub(in crate::server) async fn disconnect_loop(server: Arc<Server>) {
+pub(crate) async fn disconnect_loop(server: Arc<Server>) {
     let disk = &server.node.cluster.disk;
     loop {
         disk.wait_for(|status| status.has_stepped_down()).await;
@@ -74,11 +74,7 @@ pub(in crate::server) async fn disconnect_loop(server: Arc<Server>) {
 }
 
 /// Runs a new connection on the current thread, until it must move to the runtime.
-pub(in crate::server) async fn run_session(
-    server: Arc<Server>,
-    stream: Stream,
-    origin: ConnectionOrigin,
-) {
+pub(crate) async fn run_session(server: Arc<Server>, stream: Stream, origin: ConnectionOrigin) {
     let runtime = server.runtime.clone();
     let (request_move, move_requested) = oneshot::channel();
     let prelude: SessionPrelude = Box::new(|server, session, mut stream| {

@@ -1,19 +1,19 @@
-//! Fills the [history](crate::server::stats::history) from the metrics.
+//! Fills the [history](crate::stats::history) from the metrics.
 
 use std::sync::Arc;
 
-use crate::metrics::exposition::MetricSet;
-use crate::metrics::latency_buckets::LatencyBuckets;
-use crate::node::Node;
-use crate::runtime::task::spawn_blocking;
-use crate::runtime::time::{Instant, Ticker};
+use kvorum_metrics::exposition::MetricSet;
+use kvorum_metrics::latency_buckets::LatencyBuckets;
+use kvorum_node::Node;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::time::{Instant, Ticker};
 
 use super::info_metrics;
-use crate::server::Server;
-use crate::server::stats::history::{PeerSample, SAMPLE_INTERVAL, SAMPLED_METRICS, StatsSample};
+use crate::Server;
+use crate::stats::history::{PeerSample, SAMPLE_INTERVAL, SAMPLED_METRICS, StatsSample};
 
 /// Takes samples until it is cancelled.
-pub(in crate::server) async fn sample_loop(server: Arc<Server>) {
+pub(crate) async fn sample_loop(server: Arc<Server>) {
     let mut ticks = Ticker::new(SAMPLE_INTERVAL);
     loop {
         ticks.tick().await;

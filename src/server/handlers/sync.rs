@@ -1,4 +1,4 @@
-//! REPLCONF and SYNC, as far as `redis-cli --rdb` needs them: an [export](crate::transfer::export)
+//! REPLCONF and SYNC, as far as `redis-cli --rdb` needs them: an [export](kvorum_transfer::export)
 //! of the whole cluster, sent while it is made.
 //!
 //! ```text
@@ -14,30 +14,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use tracing::warn;
 
-use crate::command::key::database::KeyRewrite;
-use crate::command::spec::error::CommandError;
-use crate::command::spec::parse::is_keyword;
-use crate::command::table::resolve;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::node::Node;
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::{Request, Submitted};
-use crate::rdb::Dialect;
-use crate::resp::decode::decode;
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::value::RespValue;
-use crate::ring::database::Database;
-use crate::ring::layout::Layout;
-use crate::runtime::task::RuntimeHandle;
-use crate::runtime::thread;
-use crate::server::Server;
-use crate::server::client_registry::CloseRequest;
-use crate::server::session::{Session, SyncOptions};
-use crate::transfer::connection::Requester;
-use crate::transfer::export::export;
-use crate::transfer::report::{ProgressDisplay, TransferReport};
+use crate::Server;
+use crate::client_registry::CloseRequest;
+use crate::session::{Session, SyncOptions};
+use kvorum_command::key::database::KeyRewrite;
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::table::resolve;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_node::Node;
+use kvorum_node::common::reply_queue::ReplyQueue;
+use kvorum_node::common::{Request, Submitted};
+use kvorum_rdb::Dialect;
+use kvorum_resp::decode::decode;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::value::RespValue;
+use kvorum_ring::database::Database;
+use kvorum_ring::layout::Layout;
+use kvorum_runtime::task::RuntimeHandle;
+use kvorum_runtime::thread;
+use kvorum_runtime::warn;
+use kvorum_transfer::connection::Requester;
+use kvorum_transfer::export::export;
+use kvorum_transfer::report::{ProgressDisplay, TransferReport};
 
 const NO_REPLICAS: &str =
     "ERR Kvorum cannot have Redis replicas; SYNC serves only `redis-cli --rdb`";

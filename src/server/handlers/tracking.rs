@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::node::pubsub::tracking::{Tracker, TrackerOptions};
-use crate::resp::reply::Reply;
+use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_node::pubsub::tracking::{Tracker, TrackerOptions};
+use kvorum_resp::reply::Reply;
 
 use super::{ErrorLine, syntax_error};
-use crate::server::Server;
-use crate::server::client_registry::ClientInfo;
-use crate::server::session::Session;
-use crate::server::session::tracking::{TrackingMode, TrackingState};
+use crate::Server;
+use crate::client_registry::ClientInfo;
+use crate::session::Session;
+use crate::session::tracking::{TrackingMode, TrackingState};
 
 #[derive(Default)]
 struct TrackingOptions {
@@ -128,7 +128,7 @@ fn check_prefixes(old: &[Bytes], new: &[Bytes]) -> Result<(), ErrorLine> {
 }
 
 /// Runs CLIENT TRACKING.
-pub(in crate::server) fn client_tracking(
+pub(crate) fn client_tracking(
     server: &Server,
     session: &mut Session,
     args: &[&[u8]],
@@ -148,7 +148,7 @@ pub(in crate::server) fn client_tracking(
 }
 
 /// Runs CLIENT CACHING.
-pub(in crate::server) fn client_caching(
+pub(crate) fn client_caching(
     session: &mut Session,
     args: &[&[u8]],
     out: &mut Reply,
@@ -183,14 +183,14 @@ pub(in crate::server) fn client_caching(
 }
 
 /// Runs CLIENT GETREDIR.
-pub(in crate::server) fn client_getredir(session: &Session, out: &mut Reply) {
+pub(crate) fn client_getredir(session: &Session, out: &mut Reply) {
     out.integer(
         session.tracking.as_ref().map_or(-1, |caching| caching.tracker.redirect_id() as i64),
     );
 }
 
 /// Runs CLIENT TRACKINGINFO.
-pub(in crate::server) fn client_trackinginfo(session: &Session, out: &mut Reply) {
+pub(crate) fn client_trackinginfo(session: &Session, out: &mut Reply) {
     let mut flags = Vec::new();
     match &session.tracking {
         None => flags.push("off"),

@@ -1,7 +1,7 @@
 //! MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 //!
 //! Between MULTI and EXEC, commands are only queued. The coordinator of their keys runs them
-//! atomically: as they are if that is this node, or else as one request ([`crate::command::txn`]).
+//! atomically: as they are if that is this node, or else as one request ([`kvorum_command::txn`]).
 //! Session commands are answered locally, in the same order.
 
 use std::collections::BTreeSet;
@@ -9,23 +9,24 @@ use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::Digest;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{AtomicCommand, Pubsub, SessionCommand, Transaction};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::txn::{TxnBuilder, specs};
-use crate::coordinator::quorum::QuorumOverride;
-use crate::node::common::reply_queue::has_exec_run;
-use crate::node::common::{Request, ResolvedCommand};
-use crate::node::request::txn::TxnBody;
-use crate::resp::reply::Reply;
+use kvorum_base::hash::Digest;
+use kvorum_base::unlikely;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{AtomicCommand, Pubsub, SessionCommand, Transaction};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::txn::{TxnBuilder, specs};
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_node::common::reply_queue::has_exec_run;
+use kvorum_node::common::{Request, ResolvedCommand};
+use kvorum_node::request::txn::TxnBody;
+use kvorum_resp::reply::Reply;
 
 use super::functions;
 use super::monitor::MonitorTiming;
 use super::scripting::ScriptCall;
-use crate::server::Server;
-use crate::server::session::Session;
-use crate::server::session::multi::{ExecEffects, MultiQueue};
+use crate::Server;
+use crate::session::Session;
+use crate::session::multi::{ExecEffects, MultiQueue};
 
 const TOO_OLD: &str = "ERR PUBLISH in a transaction needs a newer release at all nodes";
 
@@ -274,7 +275,7 @@ impl Session {
 }
 
 /// Runs one of this module's commands.
-pub(in crate::server) fn run(
+pub(crate) fn run(
     server: &Server,
     session: &mut Session,
     what: Transaction,

@@ -2,24 +2,24 @@
 
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::config::settings::Settings;
-use crate::node::cluster::advertised_address::{ClientAddresses, MemberPorts};
-use crate::server::Server;
-use crate::server::client_registry::ClientInfo;
+use crate::Server;
+use crate::client_registry::ClientInfo;
+use kvorum_base::id::NodeId;
+use kvorum_config::settings::Settings;
+use kvorum_node::cluster::advertised_address::{ClientAddresses, MemberPorts};
 
 use super::slot_map::ClientViewpoint;
 
 /// What the members have advertised, and this node's own settings.
-pub(in crate::server) struct AddressBook {
+pub(crate) struct AddressBook {
     local_node: NodeId,
     settings: Arc<Settings>,
-    pub(in crate::server) client_addresses: Arc<ClientAddresses>,
-    pub(in crate::server) ports: Arc<MemberPorts>,
+    pub(crate) client_addresses: Arc<ClientAddresses>,
+    pub(crate) ports: Arc<MemberPorts>,
 }
 
 impl AddressBook {
-    pub(in crate::server) fn of(server: &Server) -> AddressBook {
+    pub(crate) fn of(server: &Server) -> AddressBook {
         let cluster = &server.node.cluster;
         AddressBook {
             local_node: cluster.id(),
@@ -30,7 +30,7 @@ impl AddressBook {
     }
 
     /// The addresses as `client` must see them.
-    pub(in crate::server) fn viewpoint(&self, client: &ClientInfo) -> ClientViewpoint<'_> {
+    pub(crate) fn viewpoint(&self, client: &ClientInfo) -> ClientViewpoint<'_> {
         ClientViewpoint {
             local_node: self.local_node,
             local_ip: client.local.ip(),

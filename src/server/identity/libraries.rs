@@ -4,8 +4,8 @@
 //! This is the last resort. A row is allowed only if the library draws a wrong conclusion from the
 //! usual answers, and if its programs that work with those keep working.
 
-use crate::command::args::glob;
-use crate::net::resp_connection::LIBRARY_NAME;
+use kvorum_command::args::glob;
+use kvorum_net::resp_connection::LIBRARY_NAME;
 
 /// How the answers to a library differ.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

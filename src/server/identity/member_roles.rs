@@ -3,21 +3,21 @@
 
 use std::net::IpAddr;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::topology::Topology;
-use crate::server::Server;
+use crate::Server;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_ring::topology::Topology;
 
 /// Which members are up, and which is the master.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::server) struct MemberRoles {
+pub(crate) struct MemberRoles {
     /// Each member, and whether it can serve clients.
-    pub(in crate::server) members: Vec<(NodeId, bool)>,
-    pub(in crate::server) master: Option<NodeId>,
+    pub(crate) members: Vec<(NodeId, bool)>,
+    pub(crate) master: Option<NodeId>,
 }
 
 impl MemberRoles {
     /// This node's current view.
-    pub(in crate::server) fn read(server: &Server) -> MemberRoles {
+    pub(crate) fn read(server: &Server) -> MemberRoles {
         let (node, cluster) = (&server.node, &server.node.cluster);
         let has_no_view = node.may_reject_clients();
         let is_up =
@@ -41,12 +41,7 @@ impl MemberRoles {
     /// Rendezvous hashing spreads the clients' hosts over the nodes of this region, and keeps each
     /// at its node. `None` if this node sees no such member: it must not name itself, for it may
     /// have been removed.
-    pub(in crate::server) fn master_for(
-        &self,
-        topology: &Topology,
-        me: NodeId,
-        ip: IpAddr,
-    ) -> Option<NodeId> {
+    pub(crate) fn master_for(&self, topology: &Topology, me: NodeId, ip: IpAddr) -> Option<NodeId> {
         let is_candidate = |&(node, is_up): &(NodeId, bool)| {
             is_up
                 && topology.member(node).is_some_and(|member| member.weight > 0)

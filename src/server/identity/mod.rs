@@ -17,7 +17,7 @@ pub(super) mod member_roles;
 pub(super) mod redirect;
 pub(super) mod slot_map;
 
-use crate::ring::layout::Layout;
+use kvorum_ring::layout::Layout;
 
 use super::Server;
 use super::client_registry::ClientInfo;

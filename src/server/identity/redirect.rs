@@ -7,20 +7,20 @@
 //! Invariant: a redirection names the master that this connection's slot map shows, and only while
 //! this node reaches it. Otherwise the request is served as without the setting.
 
-use crate::command::spec::Spec;
-use crate::command::spec::flags::Flag;
-use crate::net::resp_connection::LIBRARY_NAME;
-use crate::ring::member::Address;
-use crate::ring::slot::slot_of;
-use crate::server::Server;
-use crate::server::client_registry::ClientInfo;
+use crate::Server;
+use crate::client_registry::ClientInfo;
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::flags::Flag;
+use kvorum_net::resp_connection::LIBRARY_NAME;
+use kvorum_ring::member::Address;
+use kvorum_ring::slot::slot_of;
 
 use super::ServerIdentity;
 use super::address_book::AddressBook;
 
 /// The MOVED error for a request whose first key belongs to another master.
 #[cold]
-pub(in crate::server) fn redirection(
+pub(crate) fn redirection(
     server: &Server,
     client: &ClientInfo,
     spec: &Spec,

@@ -15,45 +15,45 @@ use std::fmt::Write;
 use std::net::IpAddr;
 use std::ops::Range;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::coordinator::reachability::Reachability;
-use crate::node::cluster::advertised_address::{ClientAddresses, MemberPorts};
-use crate::resp::value::RespValue;
-use crate::ring::member::{Address, Member};
-use crate::ring::slot::slots_of;
-use crate::ring::topology::Topology;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_node::cluster::advertised_address::{ClientAddresses, MemberPorts};
+use kvorum_resp::value::RespValue;
+use kvorum_ring::member::{Address, Member};
+use kvorum_ring::slot::slots_of;
+use kvorum_ring::topology::Topology;
 
 /// Adjacent slots with the same replicas and coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::server) struct SlotRange {
+pub(crate) struct SlotRange {
     /// The slots.
-    pub(in crate::server) slots: Range<u16>,
+    pub(crate) slots: Range<u16>,
     /// The master, then its replicas in order of preference.
-    pub(in crate::server) nodes: Vec<NodeId>,
+    pub(crate) nodes: Vec<NodeId>,
     /// Whether there is a coordinator. If not, the first node is the preferred one that could
     /// serve.
-    pub(in crate::server) is_served: bool,
+    pub(crate) is_served: bool,
 }
 
 /// What determines the addresses shown to one client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) struct ClientViewpoint<'a> {
+pub(crate) struct ClientViewpoint<'a> {
     /// The node that the client is connected to.
-    pub(in crate::server) local_node: NodeId,
+    pub(crate) local_node: NodeId,
     /// The address that the client connected to.
-    pub(in crate::server) local_ip: IpAddr,
+    pub(crate) local_ip: IpAddr,
     /// That node's `--announce-host`, if set.
-    pub(in crate::server) announced: Option<&'a str>,
+    pub(crate) announced: Option<&'a str>,
     /// The members' client addresses, where they differ from the peer addresses.
-    pub(in crate::server) client_addresses: &'a ClientAddresses,
+    pub(crate) client_addresses: &'a ClientAddresses,
     /// The members' additional ports, if the client uses TLS.
-    pub(in crate::server) tls_ports: Option<&'a MemberPorts>,
+    pub(crate) tls_ports: Option<&'a MemberPorts>,
 }
 
 impl ClientViewpoint<'_> {
     /// The address of `member` for this client. A member with a loopback address runs on this
     /// node's machine, so a remote client is given the address that it connected to.
-    pub(in crate::server) fn address_of(&self, member: &Member) -> Address {
+    pub(crate) fn address_of(&self, member: &Member) -> Address {
         let tls_port = self.tls_ports.and_then(|ports| Some(ports.get(&member.node)?.tls));
         let port_or = |plain| tls_port.filter(|port| *port != 0).unwrap_or(plain);
         if let Some(address) = self.client_addresses.get(&member.node) {
@@ -75,7 +75,7 @@ fn is_loopback(host: &str) -> bool {
 }
 
 /// A snapshot of the slot ranges and their nodes, as shown to one client.
-pub(in crate::server) struct SlotMap<'a> {
+pub(crate) struct SlotMap<'a> {
     topology: &'a Topology,
     viewpoint: ClientViewpoint<'a>,
     /// The reachability of each member, in member order.
@@ -88,7 +88,7 @@ pub(in crate::server) struct SlotMap<'a> {
 impl<'a> SlotMap<'a> {
     /// Builds the map from this node's view of coordinators and reachability. `order` gives a
     /// vnode's replicas in coordinator order. A `master` is shown in place of all coordinators.
-    pub(in crate::server) fn new(
+    pub(crate) fn new(
         topology: &'a Topology,
         viewpoint: ClientViewpoint<'a>,
         master: Option<NodeId>,
@@ -158,14 +158,14 @@ impl<'a> SlotMap<'a> {
     }
 
     /// `CLUSTER REPLICAS`: one line for each replica of `node`.
-    pub(in crate::server) fn replicas_of(&self, node: NodeId) -> Vec<String> {
+    pub(crate) fn replicas_of(&self, node: NodeId) -> Vec<String> {
         let is_its =
             |(member, _): &(&Member, Reachability)| self.master_of(member.node) == Some(node);
         self.members().filter(is_its).map(|(member, reach)| self.line(member, reach)).collect()
     }
 
     /// `CLUSTER NODES`.
-    pub(in crate::server) fn nodes_text(&self) -> String {
+    pub(crate) fn nodes_text(&self) -> String {
         let lines = self.members().map(|(member, reach)| self.line(member, reach) + "\n");
         lines.collect()
     }
@@ -200,7 +200,7 @@ impl<'a> SlotMap<'a> {
     }
 
     /// `CLUSTER INFO`, given the numbers of messages sent to and received from peers.
-    pub(in crate::server) fn summary_text(&self, sent: u64, received: u64) -> String {
+    pub(crate) fn summary_text(&self, sent: u64, received: u64) -> String {
         let served = |run: &&SlotRange| run.is_served;
         let ok: u32 = self.ranges.iter().filter(served).map(|run| run.slots.len() as u32).sum();
         let all: u32 = self.ranges.iter().map(|run| run.slots.len() as u32).sum();
@@ -226,7 +226,7 @@ impl<'a> SlotMap<'a> {
     }
 
     /// `CLUSTER SLOTS`: for each range the master, then the reachable replicas.
-    pub(in crate::server) fn slots(&self) -> RespValue {
+    pub(crate) fn slots(&self) -> RespValue {
         RespValue::array(self.ranges.iter().map(|run| {
             let reachable = |&(index, (_, reach)): &(usize, (&Member, Reachability))| {
                 index == 0 || reach != Reachability::Down
@@ -249,7 +249,7 @@ impl<'a> SlotMap<'a> {
     }
 
     /// `CLUSTER SHARDS`: each master with its slots and replicas.
-    pub(in crate::server) fn shards(&self) -> RespValue {
+    pub(crate) fn shards(&self) -> RespValue {
         let nodes = || self.members().map(|(member, _)| member.node);
         RespValue::array(nodes().filter(|&node| self.master_of(node).is_none()).map(|master| {
             let replicas = nodes().filter(|&node| self.master_of(node) == Some(master));
@@ -291,7 +291,7 @@ impl<'a> SlotMap<'a> {
 
 /// The replication offset that every member reports. There is no single stream to measure, but
 /// clients take a replica at offset 0 for one that has no data yet, and do not read from it.
-pub(in crate::server) fn replication_offset(topology: &Topology) -> i64 {
+pub(crate) fn replication_offset(topology: &Topology) -> i64 {
     i64::from(topology.members().len() > 1)
 }
 
@@ -304,12 +304,12 @@ fn range(slots: &Range<u16>) -> [RespValue; 2] {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use crate::resp::reply::Reply;
-    use crate::resp::value;
+    use kvorum_resp::reply::Reply;
+    use kvorum_resp::value;
 
     use super::*;
-    use crate::resp::reply::Protocol;
-    use crate::ring::contract::Contract;
+    use kvorum_resp::reply::Protocol;
+    use kvorum_ring::contract::Contract;
 
     const ME: NodeId = NodeId(1);
     static NOWHERE: ClientAddresses = ClientAddresses::new();

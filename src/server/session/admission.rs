@@ -1,25 +1,27 @@
 //! The session's admission check: whether this connection may run a command now.
 
 use super::subscriptions::{MONITOR_ONLY_ERROR, is_allowed_for_monitor, is_allowed_for_subscriber};
-use crate::command::acl::denial::Denial;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Client, Connection, Info, Pubsub, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
-use crate::resp::reply::Reply;
-use crate::server::Server;
-use crate::server::identity::redirect::redirection;
-use crate::server::origin::ListenerRole;
+use crate::Server;
+use crate::identity::redirect::redirection;
+use crate::origin::ListenerRole;
+use kvorum_base::unlikely;
+use kvorum_command::acl::denial::Denial;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{Client, Connection, Info, Pubsub, SessionCommand};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_resp::reply::Reply;
 
 use super::Session;
 
-pub(crate) const LOADING_ERROR: &str = "LOADING Redis is loading the dataset in memory";
+/// Redis's reply while the log is being replayed.
+pub const LOADING_ERROR: &str = "LOADING Redis is loading the dataset in memory";
 
 const STEPPED_DOWN_ERROR: &str =
     "CLUSTERDOWN this node has stepped down because its disk has stalled, nothing was done";
 
 /// Why a connection may not run a command.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::server) enum SessionRejection {
+pub(crate) enum SessionRejection {
     Monitor,
     Subscriber,
     NoAuth,
@@ -32,7 +34,7 @@ pub(in crate::server) enum SessionRejection {
 impl Session {
     /// Replies to a rejected request, and records a denial.
     #[cold]
-    pub(in crate::server) fn reject(
+    pub(crate) fn reject(
         &mut self,
         server: &Server,
         rejection: SessionRejection,
@@ -85,7 +87,7 @@ fn is_allowed_on_sentinel_port(spec: &Spec) -> bool {
 impl Session {
     /// Checks a request as the client has sent it, alone or wrapped in another.
     #[inline(always)]
-    pub(in crate::server) fn admit(
+    pub(crate) fn admit(
         &self,
         server: &Server,
         spec: &Spec,
@@ -120,11 +122,7 @@ impl Session {
 
     /// The part of [`Session::admit`] that also applies to the internal request of a transaction.
     #[inline(always)]
-    pub(in crate::server) fn authorize(
-        &self,
-        server: &Server,
-        spec: &Spec,
-    ) -> Result<(), SessionRejection> {
+    pub(crate) fn authorize(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
         if unlikely!(!self.is_authenticated()) {
             if self.role == ListenerRole::Sentinel && !is_allowed_on_sentinel_port(spec) {
                 return Err(SessionRejection::SentinelPort);

@@ -1,9 +1,10 @@
 //! Chooses the commands of a connection that go to the audit log.
 
-use crate::command::spec::Spec;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::parse::is_keyword;
-use crate::server::Server;
+use crate::Server;
+use kvorum_base::unlikely;
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::parse::is_keyword;
 
 use super::Session;
 

@@ -12,17 +12,18 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::command::spec::Spec;
-use crate::command::spec::flags::Flag;
-use crate::command::table::error::LookupError;
-use crate::metrics::commands::MeasuredCalls;
-use crate::metrics::thread_slot::thread_slot;
-use crate::node::common::command_trace::{SlowCommand, SlowCommandSink};
-use crate::runtime::time::Instant;
+use kvorum_base::unlikely;
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::table::error::LookupError;
+use kvorum_metrics::commands::MeasuredCalls;
+use kvorum_metrics::thread_slot::thread_slot;
+use kvorum_node::common::command_trace::{SlowCommand, SlowCommandSink};
+use kvorum_runtime::time::Instant;
 
 use super::Session;
-use crate::server::client_registry::ClientInfo;
-use crate::server::{Server, linger};
+use crate::client_registry::ClientInfo;
+use crate::{Server, linger};
 
 /// From this duration on, a slow command stands out in a shared measurement.
 const INDIVIDUAL_TIMING_BELOW: Duration = Duration::from_millis(1);
@@ -46,10 +47,10 @@ const REJECTION_CODES: [&[u8]; 10] = [
 
 /// The measurement in progress.
 #[derive(Debug)]
-pub(in crate::server) struct CommandTimer {
+pub(crate) struct CommandTimer {
     since: Instant,
     /// The last command run, unless it was rejected.
-    pub(in crate::server) ran: Option<&'static Spec>,
+    pub(crate) ran: Option<&'static Spec>,
     /// Requests since the clock was read.
     calls: u64,
     /// The measurements that are not in the shared table yet.
@@ -82,25 +83,20 @@ impl Session {
     }
 
     /// Starts timing a batch.
-    pub(in crate::server) fn begin_measuring(&mut self) {
+    pub(crate) fn begin_measuring(&mut self) {
         let last = std::mem::replace(&mut self.timer.since, Instant::now());
         (self.timer.ran, self.timer.calls) = (None, 0);
         linger::record_batch(last, self.timer.since, self.settings.linger);
     }
 
     /// Whether each request is timed on its own.
-    pub(in crate::server) fn measures_each(&self) -> bool {
+    pub(crate) fn measures_each(&self) -> bool {
         self.settings.slowlog_log_slower_than.is_some_and(|slow| slow < INDIVIDUAL_TIMING_BELOW)
     }
 
     /// Records that a request has run. `next` is the following command.
     #[inline]
-    pub(in crate::server) fn measure(
-        &mut self,
-        server: &Server,
-        args: &[&[u8]],
-        next: Option<&Spec>,
-    ) {
+    pub(crate) fn measure(&mut self, server: &Server, args: &[&[u8]], next: Option<&Spec>) {
         let Some(spec) = self.timer.ran else { return };
         self.timer.calls += 1;
         if !next.is_some_and(|next| std::ptr::eq(next, spec)) || self.measures_each() {
@@ -133,7 +129,7 @@ impl Session {
 
     /// Ends a batch. Counts the requests whose measurement was still open because the next one has
     /// to wait.
-    pub(in crate::server) fn end_measuring(&mut self, server: &Server) {
+    pub(crate) fn end_measuring(&mut self, server: &Server) {
         if let CommandTimer { since, ran: Some(spec), calls: calls @ 1.., .. } = self.timer {
             self.record_calls(server, (spec.name, calls, Some(since.elapsed())));
         }
@@ -156,7 +152,7 @@ impl Session {
     }
 
     /// Adds the held slow commands to the slow log. A blocking one is listed when its wait ends.
-    pub(in crate::server) fn log_slow(&self, server: &Server) {
+    pub(crate) fn log_slow(&self, server: &Server) {
         if self.blocked.is_some() {
             return;
         }
@@ -166,13 +162,13 @@ impl Session {
     }
 
     /// Counts a call of a queued command. Its time is part of the transaction's.
-    pub(in crate::server) fn count_queued(&mut self, server: &Server, spec: &Spec) {
+    pub(crate) fn count_queued(&mut self, server: &Server, spec: &Spec) {
         self.record_calls(server, (spec.name, 1, None));
     }
 
     /// Records that a request got this error.
     #[cold]
-    pub(in crate::server) fn record_error(
+    pub(crate) fn record_error(
         &mut self,
         server: &Server,
         spec: Result<&'static Spec, LookupError>,

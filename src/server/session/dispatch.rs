@@ -3,42 +3,42 @@
 
 use std::sync::Arc;
 
-use tracing::warn;
-
-use crate::base::branch_hint::cold_path;
-use crate::base::id::{NodeId, Slot};
-use crate::command::args::blocking::block_timeout;
-use crate::command::key::database::{KeyRewrite, is_stored_verbatim};
-use crate::command::spec::error::CommandError;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Kv, SessionCommand, Transaction};
-use crate::command::spec::parse::is_keyword;
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::error;
-use crate::command::table::help;
-use crate::command::table::introspect;
-use crate::command::table::{self};
-use crate::coordinator::quorum::QuorumOverride;
-use crate::node::Node;
-use crate::node::common::batch::Batch;
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::{Request, Submitted};
-use crate::node::request::run::{ReplyState, RunRequest};
-use crate::node::request::txn::TxnBody;
-use crate::resp::reply::Reply;
-use crate::ring::database::name_of;
-use crate::ring::key_placement::KeyPlacement;
-use crate::ring::slot::slot_of;
-use crate::runtime::time::Instant;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::{NodeId, Slot};
+use kvorum_base::unlikely;
+use kvorum_command::args::blocking::block_timeout;
+use kvorum_command::key::database::{KeyRewrite, is_stored_verbatim};
+use kvorum_command::spec::error::CommandError;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{Kv, SessionCommand, Transaction};
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::error;
+use kvorum_command::table::help;
+use kvorum_command::table::introspect;
+use kvorum_command::table::{self};
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_node::Node;
+use kvorum_node::common::batch::Batch;
+use kvorum_node::common::reply_queue::ReplyQueue;
+use kvorum_node::common::{Request, Submitted};
+use kvorum_node::request::run::{ReplyState, RunRequest};
+use kvorum_node::request::txn::TxnBody;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::name_of;
+use kvorum_ring::key_placement::KeyPlacement;
+use kvorum_ring::slot::slot_of;
+use kvorum_runtime::time::Instant;
+use kvorum_runtime::warn;
 
 use super::flow_control::ExpectedReply;
 use super::key_order::OrderedRequest;
 use super::look_ahead::ScannedRequest;
 use super::subscriptions::has_push_reply;
 use super::{BlockingWait, ReplyMode, Session};
-use crate::server::Server;
-use crate::server::handlers::monitor::MonitorTiming;
-use crate::server::handlers::{
+use crate::Server;
+use crate::handlers::monitor::MonitorTiming;
+use crate::handlers::{
     acl, client, cluster, config, connection, functions, info, kv, latency, memory, persistence,
     pubsub, scripting, sentinel, slowlog, transaction,
 };
@@ -46,7 +46,7 @@ use crate::server::handlers::{
 impl Session {
     /// Runs one request. Its reply goes to `out`, or to the connection's reply queue now or later.
     #[inline]
-    pub(in crate::server) fn dispatch(
+    pub(crate) fn dispatch(
         &mut self,
         server: &Server,
         request: &ScannedRequest<'_>,
@@ -124,7 +124,7 @@ impl Session {
     }
 
     /// Builds an executor request with this connection's options.
-    pub(in crate::server) fn request<'a>(
+    pub(crate) fn request<'a>(
         &self,
         spec: &'static Spec,
         args: &'a [&'a [u8]],
@@ -144,7 +144,7 @@ impl Session {
 
     /// Records the W of a write, which bounds what WAIT may report.
     #[inline(never)]
-    pub(in crate::server) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
+    pub(crate) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
         let w = server.node.cluster.min_w_for(request);
         self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
         self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
@@ -155,7 +155,7 @@ impl Session {
     }
 
     /// Whether WAITAOF must count the disks of the `linear` groups.
-    pub(in crate::server) fn may_have_written_linear(&self, server: &Server) -> bool {
+    pub(crate) fn may_have_written_linear(&self, server: &Server) -> bool {
         self.wrote_linear || server.node.cluster.is_default_linear()
     }
 
@@ -166,7 +166,7 @@ impl Session {
 
     /// Runs a request whose spec is known, with the R and W overrides in `quorum`.
     #[inline(never)]
-    pub(in crate::server) fn run(
+    pub(crate) fn run(
         &mut self,
         server: &Server,
         spec: &'static Spec,
@@ -202,12 +202,7 @@ impl Session {
 
     /// Whether a request certainly has its keys by their stored names.
     #[inline(always)]
-    pub(in crate::server) fn is_stored_as_sent(
-        &self,
-        server: &Server,
-        spec: &Spec,
-        args: &[&[u8]],
-    ) -> bool {
+    pub(crate) fn is_stored_as_sent(&self, server: &Server, spec: &Spec, args: &[&[u8]]) -> bool {
         let placement = server.node.cluster.key_placement();
 
         if spec.has_one_key(args) {
@@ -239,7 +234,7 @@ impl Session {
     }
 
     /// The arguments that must be replaced by stored key names.
-    pub(in crate::server) fn renamed<'a>(
+    pub(crate) fn renamed<'a>(
         &self,
         server: &Server,
         spec: &Spec,
@@ -255,7 +250,7 @@ impl Session {
     }
 
     /// The number of usable databases: one while any node lacks support for more.
-    pub(in crate::server) fn databases(&self, server: &Server) -> u16 {
+    pub(crate) fn databases(&self, server: &Server) -> u16 {
         if server.node.replication.all_support_databases() { self.settings.databases } else { 1 }
     }
 
@@ -278,10 +273,10 @@ impl Session {
         }
     }
 
-    /// Offers a request to the connection's [run](crate::node::request::run). Returns `false` if
+    /// Offers a request to the connection's [run](kvorum_node::request::run). Returns `false` if
     /// nothing was done, and it must be routed.
     #[inline(never)]
-    pub(in crate::server) fn run_here(
+    pub(crate) fn run_here(
         &mut self,
         server: &Server,
         request: &Request<'_>,
@@ -342,7 +337,7 @@ impl Session {
 
     /// Passes a request to the node through `submit`.
     #[inline(never)]
-    pub(in crate::server) fn submit(
+    pub(crate) fn submit(
         &mut self,
         server: &Server,
         request: &Request<'_>,
@@ -388,11 +383,7 @@ impl Session {
     }
 
     /// Accounts for a reply that will arrive later.
-    pub(in crate::server) fn track_pending(
-        &mut self,
-        submitted: Submitted,
-        expected: ExpectedReply,
-    ) {
+    pub(crate) fn track_pending(&mut self, submitted: Submitted, expected: ExpectedReply) {
         if submitted == Submitted::Pending {
             self.run.close_replies();
             self.add_pending(expected);
@@ -409,7 +400,7 @@ impl Session {
 
     /// Runs a command that the session handles itself.
     #[inline(never)]
-    pub(in crate::server) fn run_session_command(
+    pub(crate) fn run_session_command(
         &mut self,
         server: &Server,
         spec: &'static Spec,
@@ -480,11 +471,7 @@ impl Session {
 
     /// Whether a request must wait until the earlier ones are answered.
     #[inline]
-    pub(in crate::server) fn conflicts(
-        &self,
-        server: &Server,
-        request: &ScannedRequest<'_>,
-    ) -> bool {
+    pub(crate) fn conflicts(&self, server: &Server, request: &ScannedRequest<'_>) -> bool {
         unlikely!(self.multi.unsettled.is_some() || self.is_changing_users)
             || self.pending > 0
                 && request
@@ -545,7 +532,7 @@ impl Session {
 
     /// The same for one command. `is_unordered` means that no coordinator orders it with other
     /// requests for its key.
-    pub(in crate::server) fn must_follow(
+    pub(crate) fn must_follow(
         &self,
         server: &Server,
         spec: &'static Spec,

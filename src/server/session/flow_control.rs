@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 
-use crate::command::spec::parse::parse_i64;
+use kvorum_command::spec::parse::parse_i64;
 
 /// No request starts above this many bytes. Enough to keep a fast network busy, and small enough
 /// that other clients on the same links wait only a few milliseconds.
@@ -36,7 +36,7 @@ const GROUP_SIZE_MAX: usize = 16 << 10;
 
 /// What is known about an in-flight request's reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) enum ExpectedReply {
+pub(crate) enum ExpectedReply {
     /// It is ready and waits for earlier replies.
     Ready,
     /// It answers a write.
@@ -55,7 +55,7 @@ struct RequestGroup {
 
 /// One connection's in-flight requests.
 #[derive(Debug)]
-pub(in crate::server) struct FlowWindow {
+pub(crate) struct FlowWindow {
     groups: VecDeque<RequestGroup>,
     requests: usize,
     size: usize,
@@ -89,7 +89,7 @@ fn update_estimate(estimate: &mut usize, now: usize) {
 /// The bytes that a request announces for its reply. The estimates lag by a window, in which pops
 /// after small writes could take out all data at once.
 #[inline]
-pub(in crate::server) fn announced_reply_size(command: &str, args: &[&[u8]]) -> usize {
+pub(crate) fn announced_reply_size(command: &str, args: &[&[u8]]) -> usize {
     match (command, args) {
         (
             "spop" | "lpop" | "rpop" | "zpopmin" | "zpopmax" | "lmpop" | "zmpop",
@@ -105,7 +105,7 @@ pub(in crate::server) fn announced_reply_size(command: &str, args: &[&[u8]]) -> 
 
 impl FlowWindow {
     /// Adds an in-flight request.
-    pub(in crate::server) fn add(&mut self, expected: ExpectedReply) {
+    pub(crate) fn add(&mut self, expected: ExpectedReply) {
         self.requests += 1;
         match expected {
             ExpectedReply::Ready => {}
@@ -126,7 +126,7 @@ impl FlowWindow {
 
     /// Charges `size` bytes to the last request.
     #[inline(never)]
-    pub(in crate::server) fn account(&mut self, size: usize) {
+    pub(crate) fn account(&mut self, size: usize) {
         if let Some(last) = self.groups.back_mut() {
             last.size += size;
             self.size += size;
@@ -134,7 +134,7 @@ impl FlowWindow {
     }
 
     /// Removes the oldest `requests`, whose replies had `size` bytes in total.
-    pub(in crate::server) fn complete(&mut self, requests: usize, size: usize) {
+    pub(crate) fn complete(&mut self, requests: usize, size: usize) {
         if requests == 0 {
             return;
         }
@@ -172,12 +172,12 @@ impl FlowWindow {
 
     /// Whether no further request may start.
     #[inline(never)]
-    pub(in crate::server) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.requests >= REQUESTS_MAX || self.requests > 0 && self.memory() >= SIZE_MAX
     }
 
     /// Whether the window has drained to half, so that more than one request fits again.
-    pub(in crate::server) fn can_resume(&self) -> bool {
+    pub(crate) fn can_resume(&self) -> bool {
         self.requests <= REQUESTS_MAX / 2 && (self.requests == 0 || self.memory() <= SIZE_MAX / 2)
     }
 }

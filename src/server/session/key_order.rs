@@ -14,17 +14,17 @@
 //!
 //! The last four hold only while the routes stay as they were when the earlier request was sent.
 
-use crate::base::hash::{HashSeed, PrehashedMap};
-use crate::base::id::{NodeId, Slot};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{
+use kvorum_base::hash::{HashSeed, PrehashedMap};
+use kvorum_base::id::{NodeId, Slot};
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{
     AtomicCommand, Client, Connection, Info, Script, SessionCommand, Transaction,
 };
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::lookup_spec;
-use crate::command::txn::{TxnRequest, TxnStep};
-use crate::ring::database::strip_headers;
-use crate::ring::slot::slot_of;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::lookup_spec;
+use kvorum_command::txn::{TxnRequest, TxnStep};
+use kvorum_ring::database::strip_headers;
+use kvorum_ring::slot::slot_of;
 
 /// Tables of up to this size are not worth pruning.
 const PRUNE_MIN: usize = 64;
@@ -106,7 +106,7 @@ struct LastRequest {
 /// The in-flight requests that later ones may have to wait for, identified by their positions in
 /// the reply order.
 #[derive(Debug)]
-pub(in crate::server) struct KeyOrder {
+pub(crate) struct KeyOrder {
     /// Random, so that a client cannot choose colliding keys.
     seed: HashSeed,
     /// The number of replies delivered.
@@ -123,15 +123,15 @@ pub(in crate::server) struct KeyOrder {
 }
 
 /// A request, with a lookup of the node that currently executes reads or writes of a key.
-pub(in crate::server) struct OrderedRequest<'r, F> {
-    pub(in crate::server) spec: &'static Spec,
-    pub(in crate::server) args: &'r [&'r [u8]],
+pub(crate) struct OrderedRequest<'r, F> {
+    pub(crate) spec: &'static Spec,
+    pub(crate) args: &'r [&'r [u8]],
     /// The slot of the first argument, if it is known.
-    pub(in crate::server) slot: Option<Slot>,
+    pub(crate) slot: Option<Slot>,
     /// Whether no node orders it by key, as when it overrides R or W.
-    pub(in crate::server) is_unordered: bool,
-    pub(in crate::server) routes_version: u64,
-    pub(in crate::server) executor_of: F,
+    pub(crate) is_unordered: bool,
+    pub(crate) routes_version: u64,
+    pub(crate) executor_of: F,
 }
 
 impl Default for KeyOrder {
@@ -178,7 +178,7 @@ impl<F: Fn(&[u8], Slot, bool) -> Option<NodeId>> OrderedRequest<'_, F> {
 impl KeyOrder {
     /// Records an in-flight request that follows `pending` others. `is_fifo`: it is at level
     /// `eventual`, and every later request for its keys will take the same path.
-    pub(in crate::server) fn record(
+    pub(crate) fn record(
         &mut self,
         ordered: &OrderedRequest<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
         pending: usize,
@@ -207,13 +207,13 @@ impl KeyOrder {
     }
 
     /// Records an in-flight request that all later ones wait for.
-    pub(in crate::server) fn record_barrier(&mut self, pending: usize) {
+    pub(crate) fn record_barrier(&mut self, pending: usize) {
         let position = Some(self.completed + pending as u64);
         (self.any, self.last) = (position, position);
     }
 
     /// Records that `count` replies were delivered and `pending` remain.
-    pub(in crate::server) fn complete(&mut self, count: usize, pending: usize) {
+    pub(crate) fn complete(&mut self, count: usize, pending: usize) {
         self.completed += count as u64;
         let completed = self.completed;
         self.any = self.any.filter(|&position| position >= completed);
@@ -229,12 +229,12 @@ impl KeyOrder {
     }
 
     /// Whether no in-flight request can delay a later one.
-    pub(in crate::server) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.last.is_none()
     }
 
     /// Whether a request must wait until the earlier ones are answered.
-    pub(in crate::server) fn conflicts(
+    pub(crate) fn conflicts(
         &self,
         ordered: &OrderedRequest<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
     ) -> bool {
@@ -276,7 +276,7 @@ impl KeyOrder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::table::resolve;
+    use kvorum_command::table::resolve;
 
     type Runner = fn(&[u8], Slot, bool) -> Option<NodeId>;
 

@@ -8,15 +8,16 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::command::acl::denial::Denial;
-use crate::command::acl::user::User;
-use crate::command::spec::Spec;
-use crate::command::table::resolve;
-use crate::node::access::denial_log::{DenialOrigin, DeniedAccess};
-use crate::node::access::user_table::UserTable;
-use crate::node::common::publish_batch::ChannelKind;
-use crate::server::Server;
-use crate::server::origin::ListenerRole;
+use crate::Server;
+use crate::origin::ListenerRole;
+use kvorum_base::unlikely;
+use kvorum_command::acl::denial::Denial;
+use kvorum_command::acl::user::User;
+use kvorum_command::spec::Spec;
+use kvorum_command::table::resolve;
+use kvorum_node::access::denial_log::{DenialOrigin, DeniedAccess};
+use kvorum_node::access::user_table::UserTable;
+use kvorum_node::common::publish_batch::ChannelKind;
 
 use super::Session;
 
@@ -32,7 +33,7 @@ enum LoginState {
 
 /// The user of a connection.
 #[derive(Debug)]
-pub(in crate::server) struct Login {
+pub(crate) struct Login {
     state: LoginState,
     user: Arc<User>,
     /// Both are derived from the other fields, for the request path.
@@ -45,7 +46,7 @@ pub(in crate::server) struct Login {
     /// The last request that has blocked.
     blocking_request: Vec<Vec<u8>>,
     /// Whether it has started an export by SYNC.
-    pub(in crate::server) has_export: bool,
+    pub(crate) has_export: bool,
 }
 
 impl Login {
@@ -64,18 +65,18 @@ impl Login {
         }
     }
 
-    pub(in crate::server) fn user(&self) -> &User {
+    pub(crate) fn user(&self) -> &User {
         &self.user
     }
 
     /// The user, unless it may do everything.
     #[inline]
-    pub(in crate::server) fn restricted_user(&self) -> Option<&Arc<User>> {
+    pub(crate) fn restricted_user(&self) -> Option<&Arc<User>> {
         self.is_restricted.then_some(&self.user)
     }
 
     #[inline]
-    pub(in crate::server) fn is_logged_in(&self) -> bool {
+    pub(crate) fn is_logged_in(&self) -> bool {
         self.is_logged_in
     }
 
@@ -85,7 +86,7 @@ impl Login {
     }
 
     #[inline]
-    pub(in crate::server) fn check(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
+    pub(crate) fn check(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
         if unlikely!(self.is_restricted) { self.user.check(spec, args) } else { Ok(()) }
     }
 
@@ -103,11 +104,7 @@ impl Login {
 
 impl Session {
     /// Logs in as a new connection does: by its certificate, or as `default` if that is open.
-    pub(in crate::server) fn log_in_implicitly(
-        &mut self,
-        server: &Server,
-        certificate_user: Option<Vec<u8>>,
-    ) {
+    pub(crate) fn log_in_implicitly(&mut self, server: &Server, certificate_user: Option<Vec<u8>>) {
         let table = server.node.access.table();
         self.login.certificate_user = None;
         if self.role == ListenerRole::Sentinel {
@@ -126,7 +123,7 @@ impl Session {
     }
 
     /// Logs in as `user` of `table`.
-    pub(in crate::server) fn log_in(&mut self, user: Arc<User>, table: Arc<UserTable>) {
+    pub(crate) fn log_in(&mut self, user: Arc<User>, table: Arc<UserTable>) {
         self.login.certificate_user = None;
         self.set_user(LoginState::User, user, table);
         // Or a subscription would outlive the user that made it.
@@ -134,7 +131,7 @@ impl Session {
     }
 
     /// Logs in without a user of the table.
-    pub(in crate::server) fn log_in_internally(&mut self) {
+    pub(crate) fn log_in_internally(&mut self) {
         let table = self.login.table.clone();
         self.set_user(LoginState::Internal, Arc::new(User::unrestricted()), table);
     }
@@ -152,7 +149,7 @@ impl Session {
 
     /// Takes the newest user table. Returns `false` if the connection must end.
     #[inline]
-    pub(in crate::server) fn refresh_user(&mut self, server: &Server) -> bool {
+    pub(crate) fn refresh_user(&mut self, server: &Server) -> bool {
         !server.node.access.has_replaced(&self.login.table) || self.take_new_table(server)
     }
 
@@ -199,7 +196,7 @@ impl Session {
     }
 
     /// This connection, for the security logs.
-    pub(in crate::server) fn denial_origin(&self, is_in_multi: bool) -> DenialOrigin {
+    pub(crate) fn denial_origin(&self, is_in_multi: bool) -> DenialOrigin {
         DenialOrigin {
             context: if is_in_multi { "multi" } else { "toplevel" },
             address: self.client.address.to_string(),
@@ -209,7 +206,7 @@ impl Session {
 
     /// Records a denied request.
     #[cold]
-    pub(in crate::server) fn record_denial(
+    pub(crate) fn record_denial(
         &mut self,
         server: &Server,
         denial: Denial,

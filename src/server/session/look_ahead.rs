@@ -3,30 +3,30 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::{Slot, VnodeId};
-use crate::command::spec::Spec;
-use crate::command::spec::docs::CommandGroup;
-use crate::command::spec::flags::Flag;
-use crate::command::table::error::LookupError;
-use crate::command::table::resolve;
-use crate::command::zset::score::parse_score;
-use crate::node::request::router::Router;
-use crate::resp::scanner::{ProtocolError, RequestLimits, RequestScanner};
-use crate::ring::database::Database;
-use crate::ring::slot::slot_of;
+use kvorum_base::id::{Slot, VnodeId};
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::docs::CommandGroup;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::table::error::LookupError;
+use kvorum_command::table::resolve;
+use kvorum_command::zset::score::parse_score;
+use kvorum_node::request::router::Router;
+use kvorum_resp::scanner::{ProtocolError, RequestLimits, RequestScanner};
+use kvorum_ring::database::Database;
+use kvorum_ring::slot::slot_of;
 
 /// Requests that are scanned before the first of them is run.
 pub(super) const LOOK_AHEAD: usize = 16;
 
 /// A request whose command has been looked up.
 #[derive(Clone, Copy)]
-pub(in crate::server) struct ScannedRequest<'a> {
-    pub(in crate::server) args: &'a [&'a [u8]],
-    pub(in crate::server) spec: Result<&'static Spec, LookupError>,
+pub(crate) struct ScannedRequest<'a> {
+    pub(crate) args: &'a [&'a [u8]],
+    pub(crate) spec: Result<&'static Spec, LookupError>,
     /// The slot of the first argument, if that is a key.
-    pub(in crate::server) slot: Option<Slot>,
+    pub(crate) slot: Option<Slot>,
     /// Its bytes, from the end of the previous request.
-    pub(in crate::server) length: usize,
+    pub(crate) length: usize,
 }
 
 /// The next requests of a batch.

@@ -2,7 +2,7 @@
 //!
 //! One read(2) yields a batch of requests. All of them run before anything is awaited
 //! ([`pipeline`]), and all replies known by then leave in one write(2). Replies that wait
-//! for other nodes leave later, in request order ([`crate::node::common::reply_queue`]).
+//! for other nodes leave later, in request order ([`kvorum_node::common::reply_queue`]).
 //!
 //! ```text
 //!   client ──► input ──► run ──► out ──► client
@@ -14,7 +14,7 @@
 //! Invariants: a later reply is never written before an earlier one. The session waits in one
 //! place, for every event that can come next.
 
-pub(crate) mod admission;
+pub mod admission;
 mod audit;
 pub(super) mod command_stats;
 pub(super) mod dispatch;
@@ -40,24 +40,24 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
-use tracing::{debug, warn};
 
-use crate::command::args::blocking::is_null_reply;
-use crate::command::spec::handler::BackupStep;
-use crate::config::settings::Settings;
-use crate::coordinator::blocked_queue::UnblockReason;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::net::stream::{Stream, StreamWriter};
-use crate::node::backup::BackupTolerance;
-use crate::node::common::batch::Batch;
-use crate::node::common::clock;
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::request::run::Run;
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::scanner::{RequestLimits, RequestScanner};
-use crate::ring::database::Database;
-use crate::runtime::task::yield_now;
-use crate::runtime::time::{self, Instant, sleep, timeout};
+use kvorum_command::args::blocking::is_null_reply;
+use kvorum_command::spec::handler::BackupStep;
+use kvorum_config::settings::Settings;
+use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_net::stream::{Stream, StreamWriter};
+use kvorum_node::backup::BackupTolerance;
+use kvorum_node::common::batch::Batch;
+use kvorum_node::common::clock;
+use kvorum_node::common::reply_queue::ReplyQueue;
+use kvorum_node::request::run::Run;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::scanner::{RequestLimits, RequestScanner};
+use kvorum_ring::database::Database;
+use kvorum_runtime::task::yield_now;
+use kvorum_runtime::time::{self, Instant, sleep, timeout};
+use kvorum_runtime::{debug, warn};
 
 use super::Server;
 use super::client_pause::PauseMode;

@@ -3,72 +3,73 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::Slot;
-use crate::command::spec::error::EXEC_ABORT_PREFIX;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{Connection, Kv, SessionCommand, Transaction};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::error::LookupError;
-use crate::node::common::ResolvedCommand;
-use crate::node::common::watched_keys::WatchedKeys;
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::Slot;
+use kvorum_base::unlikely;
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{Connection, Kv, SessionCommand, Transaction};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::error::LookupError;
+use kvorum_node::common::ResolvedCommand;
+use kvorum_node::common::watched_keys::WatchedKeys;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
 
 use super::Session;
 use super::look_ahead::ScannedRequest;
 use super::pipeline::Arguments;
-use crate::server::Server;
+use crate::Server;
 
 /// A connection's queued commands and watched keys.
 #[derive(Debug, Default)]
-pub(in crate::server) struct MultiState {
-    pub(in crate::server) queue: Option<MultiQueue>,
-    pub(in crate::server) watched: Arc<WatchedKeys>,
+pub(crate) struct MultiState {
+    pub(crate) queue: Option<MultiQueue>,
+    pub(crate) watched: Arc<WatchedKeys>,
     /// Set while such an EXEC is in flight. No later request runs until it is answered.
-    pub(in crate::server) unsettled: Option<Box<ExecEffects>>,
+    pub(crate) unsettled: Option<Box<ExecEffects>>,
 }
 
 /// The effects of an EXEC on its own node that apply only if its commands run.
 #[derive(Debug)]
-pub(in crate::server) struct ExecEffects {
+pub(crate) struct ExecEffects {
     /// The database that its SELECT commands leave selected.
-    pub(in crate::server) database: Database,
+    pub(crate) database: Database,
     /// The MONITOR lines of its commands, and that of EXEC itself, which is shown in any case.
-    pub(in crate::server) command_lines: Vec<Vec<u8>>,
-    pub(in crate::server) exec_line: Option<Vec<u8>>,
+    pub(crate) command_lines: Vec<Vec<u8>>,
+    pub(crate) exec_line: Option<Vec<u8>>,
 }
 
 /// The commands since MULTI.
 #[derive(Debug)]
-pub(in crate::server) struct MultiQueue {
+pub(crate) struct MultiQueue {
     /// Each command with its number of arguments and its slot.
     commands: Vec<(&'static Spec, usize, Option<Slot>)>,
     /// All arguments, and the offsets between them from zero to the end.
     bytes: Vec<u8>,
     bounds: Vec<usize>,
     /// A command was rejected, so EXEC will abort.
-    pub(in crate::server) is_aborted: bool,
+    pub(crate) is_aborted: bool,
 }
 
 /// A command in a [`MultiQueue`].
 #[derive(Clone, Copy)]
-pub(in crate::server) struct QueuedCommand<'a> {
-    pub(in crate::server) spec: &'static Spec,
+pub(crate) struct QueuedCommand<'a> {
+    pub(crate) spec: &'static Spec,
     bytes: &'a [u8],
     bounds: &'a [usize],
 }
 
 impl<'a> QueuedCommand<'a> {
     /// Its name and arguments.
-    pub(in crate::server) fn args(self) -> Arguments<'a> {
+    pub(crate) fn args(self) -> Arguments<'a> {
         self.bounds.windows(2).map(|pair| &self.bytes[pair[0]..pair[1]]).collect()
     }
 }
 
 impl MultiQueue {
     /// An empty queue with capacity for a typical transaction.
-    pub(in crate::server) fn new() -> MultiQueue {
+    pub(crate) fn new() -> MultiQueue {
         let mut bounds = Vec::with_capacity(32);
         bounds.push(0);
         let (commands, bytes) = (Vec::with_capacity(8), Vec::with_capacity(512));
@@ -85,10 +86,7 @@ impl MultiQueue {
 
     /// Calls `act` with all commands.
     #[inline]
-    pub(in crate::server) fn with_commands<T>(
-        &self,
-        act: impl FnOnce(&[ResolvedCommand<'_>]) -> T,
-    ) -> T {
+    pub(crate) fn with_commands<T>(&self, act: impl FnOnce(&[ResolvedCommand<'_>]) -> T) -> T {
         let args: Vec<_> =
             self.bounds.windows(2).map(|pair| &self.bytes[pair[0]..pair[1]]).collect();
         let mut end = 0;
@@ -100,7 +98,7 @@ impl MultiQueue {
     }
 
     /// The commands in order.
-    pub(in crate::server) fn commands(&self) -> impl ExactSizeIterator<Item = QueuedCommand<'_>> {
+    pub(crate) fn commands(&self) -> impl ExactSizeIterator<Item = QueuedCommand<'_>> {
         let mut rest = &self.bounds[..];
         self.commands.iter().map(move |&(spec, count, _)| {
             let bounds = &rest[..=count];
@@ -112,18 +110,18 @@ impl MultiQueue {
 
 impl MultiState {
     /// Whether the connection is inside MULTI.
-    pub(in crate::server) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.queue.is_some()
     }
 
     /// Whether a queued command is one that the session handles.
-    pub(in crate::server) fn has_session_commands(&self) -> bool {
+    pub(crate) fn has_session_commands(&self) -> bool {
         let commands = self.queue.as_ref().map_or(&[][..], |queue| &queue.commands);
         commands.iter().any(|(spec, ..)| matches!(spec.run, ExecKind::Session(_)))
     }
 
     /// The queued commands.
-    pub(in crate::server) fn commands(&self) -> impl Iterator<Item = QueuedCommand<'_>> {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = QueuedCommand<'_>> {
         self.queue.iter().flat_map(MultiQueue::commands)
     }
 }
@@ -158,19 +156,19 @@ fn multi_rejection(spec: &Spec, is_together: impl Fn() -> bool) -> Option<String
 
 impl Session {
     /// Discards the queue and the watched keys.
-    pub(in crate::server) fn end_multi(&mut self) {
+    pub(crate) fn end_multi(&mut self) {
         self.multi.queue = None;
         self.client.queued.store(-1, Ordering::Relaxed);
         self.unwatch();
     }
 
     /// Whether the connection watches any key.
-    pub(in crate::server) fn is_watching(&self) -> bool {
+    pub(crate) fn is_watching(&self) -> bool {
         self.client.watched.load(Ordering::Relaxed) > 0
     }
 
     /// Forgets the watched keys.
-    pub(in crate::server) fn unwatch(&mut self) {
+    pub(crate) fn unwatch(&mut self) {
         if unlikely!(self.is_watching()) {
             self.client.watched.store(0, Ordering::Relaxed);
             // In-flight WATCH results go to the old set.
@@ -180,7 +178,7 @@ impl Session {
 
     /// Queues a request inside MULTI. Returns `false` if it must run at once.
     #[inline(never)]
-    pub(in crate::server) fn try_queue(
+    pub(crate) fn try_queue(
         &mut self,
         server: &Server,
         request: &ScannedRequest<'_>,
@@ -244,12 +242,7 @@ impl Session {
     }
 
     /// Applies the effects of an EXEC that has been answered.
-    pub(in crate::server) fn settle_exec(
-        &mut self,
-        server: &Server,
-        effects: ExecEffects,
-        has_run: bool,
-    ) {
+    pub(crate) fn settle_exec(&mut self, server: &Server, effects: ExecEffects, has_run: bool) {
         if has_run {
             self.select(effects.database);
         }
@@ -267,14 +260,14 @@ impl Session {
     }
 
     /// Selects a database.
-    pub(in crate::server) fn select(&mut self, database: Database) {
+    pub(crate) fn select(&mut self, database: Database) {
         self.database = database;
         self.client.attributes.lock().database = database;
     }
 
     /// Whether EXEC must wait for earlier replies, which may concern its keys or carry the state of
     /// watched keys.
-    pub(in crate::server) fn exec_must_wait(&self, server: &Server, spec: &Spec) -> bool {
+    pub(crate) fn exec_must_wait(&self, server: &Server, spec: &Spec) -> bool {
         let must_follow =
             |queued: QueuedCommand<'_>| self.must_follow(server, queued.spec, &queued.args(), true);
         let mut queued = self.multi.commands();

@@ -11,28 +11,29 @@ use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BytesMut};
 use smallvec::SmallVec;
-use tracing::warn;
 
-use crate::command::spec::flags::Flag;
-use crate::command::spec::{ExecKind, Spec};
-use crate::node::request::run::Run;
-use crate::resp::reply::Reply;
-use crate::resp::scanner::RequestScanner;
+use kvorum_base::unlikely;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_node::request::run::Run;
+use kvorum_resp::reply::Reply;
+use kvorum_resp::scanner::RequestScanner;
+use kvorum_runtime::warn;
 
 use super::Session;
 use super::flow_control::{ExpectedReply, announced_reply_size};
 use super::look_ahead::{LOOK_AHEAD, LookAhead, ScanEnd, ScannedRequest};
 use super::subscriptions::is_publish;
-use crate::server::Server;
-use crate::server::client_pause::PauseMode;
+use crate::Server;
+use crate::client_pause::PauseMode;
 
 /// With more than this many bytes of replies, the batch stops to write them. This bounds the memory
 /// of one client's pipeline.
-pub(in crate::server) const WRITE_EARLY: usize = 256 << 10;
+pub(crate) const WRITE_EARLY: usize = 256 << 10;
 
 /// Why a batch stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) enum StopReason {
+pub(crate) enum StopReason {
     /// All complete requests were run.
     Drained,
     /// Input has arrived that has not been scanned.
@@ -56,12 +57,12 @@ pub(in crate::server) enum StopReason {
 }
 
 /// The arguments of one request, borrowed from the connection's input.
-pub(in crate::server) type Arguments<'b> = SmallVec<[&'b [u8]; 8]>;
+pub(crate) type Arguments<'b> = SmallVec<[&'b [u8]; 8]>;
 
 impl Session {
     /// Runs every complete request of `input`; nothing is awaited.
     #[inline(never)]
-    pub(in crate::server) fn run_batch(
+    pub(crate) fn run_batch(
         &mut self,
         server: &Server,
         input: &mut BytesMut,
@@ -157,7 +158,7 @@ impl Session {
     }
 
     /// Whether `input` exceeds `client-query-buffer-limit`. Logs a warning if so.
-    pub(in crate::server) fn exceeds_query_buffer(&self, input: usize) -> bool {
+    pub(crate) fn exceeds_query_buffer(&self, input: usize) -> bool {
         let limit = self.settings.client_query_buffer_limit;
         if input > limit {
             warn!(
@@ -171,12 +172,12 @@ impl Session {
     }
 
     /// Publishes the running command's name now, and not at the end of the batch.
-    pub(in crate::server) fn publish_last_command(&mut self) {
+    pub(crate) fn publish_last_command(&mut self) {
         self.set_last_command(self.last_command);
     }
 
     /// Publishes the last command's name for CLIENT LIST. It is usually unchanged.
-    pub(in crate::server) fn set_last_command(&mut self, command: &'static str) {
+    pub(crate) fn set_last_command(&mut self, command: &'static str) {
         if !std::ptr::eq(self.published_command, command) {
             self.published_command = command;
             self.client.attributes.lock().command = command;
@@ -254,7 +255,7 @@ impl Session {
     /// Moves the reply written to `out` since `mark` into the reply queue, if earlier replies are
     /// pending.
     #[inline(never)]
-    pub(in crate::server) fn queue_reply(&mut self, out: &mut Reply, mark: usize) {
+    pub(crate) fn queue_reply(&mut self, out: &mut Reply, mark: usize) {
         if self.pending > 0 && out.bytes.len() > mark {
             if !(self.can_share_replies()
                 && self.run.append_reply(&mut self.batch, &out.bytes[mark..]))

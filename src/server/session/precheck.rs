@@ -1,16 +1,17 @@
-//! The session's side of the [precheck](crate::node::request::quorum::group_precheck) that a run of
+//! The session's side of the [precheck](kvorum_node::request::quorum::group_precheck) that a run of
 //! writes needs at level `quorum`.
 
 use smallvec::SmallVec;
 
-use crate::command::key::database::is_stored_verbatim;
-use crate::command::spec::Spec;
-use crate::command::spec::flags::Flag;
-use crate::command::table::resolve;
-use crate::node::common::Submitted;
-use crate::node::request::quorum::group_precheck::PrecheckResult;
-use crate::resp::scanner::RequestScanner;
-use crate::server::Server;
+use crate::Server;
+use kvorum_base::unlikely;
+use kvorum_command::key::database::is_stored_verbatim;
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::table::resolve;
+use kvorum_node::common::Submitted;
+use kvorum_node::request::quorum::group_precheck::PrecheckResult;
+use kvorum_resp::scanner::RequestScanner;
 
 use super::Session;
 use super::flow_control::ExpectedReply;

@@ -8,26 +8,26 @@
 
 use std::sync::Arc;
 
-use crate::command::spec::handler::{Function, SessionCommand};
-use crate::command::spec::parse::is_keyword;
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::resolve;
-use crate::node::common::Submitted;
-use crate::node::common::script_cache::PeerReplies;
-use crate::node::request::txn::busy_script::{NOT_BUSY_ERROR, ScriptControl, ScriptKind};
-use crate::node::request::txn::function_library::RunningFunction;
-use crate::resp::decode::decode;
-use crate::resp::reply::{Protocol, Reply};
-use crate::resp::value::RespValue;
-use crate::script::source::ScriptSha;
+use kvorum_command::spec::handler::{Function, SessionCommand};
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::resolve;
+use kvorum_node::common::Submitted;
+use kvorum_node::common::script_cache::PeerReplies;
+use kvorum_node::request::txn::busy_script::{NOT_BUSY_ERROR, ScriptControl, ScriptKind};
+use kvorum_node::request::txn::function_library::RunningFunction;
+use kvorum_resp::decode::decode;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::value::RespValue;
+use kvorum_script::source::ScriptSha;
 
 use super::Session;
 use super::flow_control::ExpectedReply;
-use crate::server::Server;
+use crate::Server;
 
 /// How current the function libraries are for one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) enum LibraryFreshness {
+pub(crate) enum LibraryFreshness {
     /// The node's cached copy applies.
     Cached,
     /// This connection has changed them, and its node may not have the change yet.
@@ -38,11 +38,11 @@ pub(in crate::server) enum LibraryFreshness {
 
 /// What a connection has fetched for its next request.
 #[derive(Debug)]
-pub(in crate::server) struct ScriptFetch {
+pub(crate) struct ScriptFetch {
     /// Scripts already requested from other nodes.
     requested: Vec<ScriptSha>,
     /// How current the function libraries are.
-    pub(in crate::server) libraries: LibraryFreshness,
+    pub(crate) libraries: LibraryFreshness,
     /// The peers' replies about their running scripts.
     peer_replies: Option<Arc<PeerReplies>>,
 }
@@ -60,12 +60,7 @@ impl Default for ScriptFetch {
 impl Session {
     /// Whether a request must wait for a fetch, which this starts.
     #[inline(never)]
-    pub(in crate::server) fn must_fetch(
-        &mut self,
-        server: &Server,
-        spec: &Spec,
-        args: &[&[u8]],
-    ) -> bool {
+    pub(crate) fn must_fetch(&mut self, server: &Server, spec: &Spec, args: &[&[u8]]) -> bool {
         let ExecKind::Session(command) = spec.run else { return false };
         let may_fetch = match command {
             SessionCommand::Script(_) => !server.node.executor.local.is_single_node(),
@@ -220,13 +215,13 @@ impl Session {
     }
 
     /// Flushes the local script cache, after the peers have flushed theirs.
-    pub(in crate::server) fn flush_scripts(&mut self, server: &Server, out: &mut Reply) {
+    pub(crate) fn flush_scripts(&mut self, server: &Server, out: &mut Reply) {
         self.script_fetch.peer_replies = None;
         server.node.executor.local.scripting.run_script_control(ScriptControl::Flush, out);
     }
 
     /// Kills a long-running local script, and replies for all nodes.
-    pub(in crate::server) fn kill(&mut self, server: &Server, kind: ScriptKind, out: &mut Reply) {
+    pub(crate) fn kill(&mut self, server: &Server, kind: ScriptKind, out: &mut Reply) {
         let mut local = Reply::new(Protocol::Resp2);
         server.node.executor.router.run_script_control(ScriptControl::Kill(kind), &mut local);
         let mut all = self.take_peer_replies();
@@ -248,10 +243,7 @@ impl Session {
     }
 
     /// A long-running function on any node.
-    pub(in crate::server) fn running_function(
-        &mut self,
-        server: &Server,
-    ) -> Option<RunningFunction> {
+    pub(crate) fn running_function(&mut self, server: &Server) -> Option<RunningFunction> {
         let mut local = Reply::new(Protocol::Resp2);
         server.node.executor.local.scripting.run_script_control(ScriptControl::Report, &mut local);
         let mut all = self.take_peer_replies();
@@ -277,13 +269,13 @@ fn is_function_call(spec: &Spec) -> bool {
 }
 
 /// Whether a command reads the list of libraries.
-pub(in crate::server) fn reads_libraries(spec: &Spec) -> bool {
+pub(crate) fn reads_libraries(spec: &Spec) -> bool {
     const QUERIES: [Function; 3] = [Function::Dump, Function::List, Function::Stats];
     matches!(spec.run, ExecKind::Session(SessionCommand::Function(what)) if QUERIES.contains(&what))
 }
 
 /// Whether the options of SCRIPT FLUSH are valid.
-pub(in crate::server) fn is_valid_flush(args: &[&[u8]]) -> bool {
+pub(crate) fn is_valid_flush(args: &[&[u8]]) -> bool {
     args.len() <= 3
         && args[2..].iter().all(|how| is_keyword(how, "sync") || is_keyword(how, "async"))
 }

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::command::spec::flags::Flag;
-use crate::command::spec::{ExecKind, Spec};
-use crate::node::pubsub::tracking::Tracker;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_node::pubsub::tracking::Tracker;
 
 use super::Session;
-use crate::server::Server;
+use crate::Server;
 
 /// Which of a client's reads are tracked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) enum TrackingMode {
+pub(crate) enum TrackingMode {
     All,
     /// Only those after CACHING YES.
     OptIn,
@@ -21,18 +21,18 @@ pub(in crate::server) enum TrackingMode {
 
 /// The tracking state of a connection.
 #[derive(Debug)]
-pub(in crate::server) struct TrackingState {
-    pub(in crate::server) tracker: Arc<Tracker>,
-    pub(in crate::server) mode: TrackingMode,
+pub(crate) struct TrackingState {
+    pub(crate) tracker: Arc<Tracker>,
+    pub(crate) mode: TrackingMode,
     /// What CLIENT CACHING has set for the next command.
-    pub(in crate::server) caching_override: Option<bool>,
+    pub(crate) caching_override: Option<bool>,
     /// Whether the reads of the current command are tracked.
-    pub(in crate::server) is_command_tracked: bool,
+    pub(crate) is_command_tracked: bool,
 }
 
 impl Session {
     /// Turns tracking off.
-    pub(in crate::server) fn stop_tracking(&mut self, server: &Server) {
+    pub(crate) fn stop_tracking(&mut self, server: &Server) {
         if let Some(caching) = self.tracking.take() {
             server.node.pubsub.untrack(&caching.tracker);
             self.client.attributes.lock().tracking = None;
@@ -42,7 +42,7 @@ impl Session {
     /// Called before each command. CLIENT CACHING applies to the next command or to a whole
     /// transaction; CLIENT subcommands do not count.
     #[inline(never)]
-    pub(in crate::server) fn reset_caching_override(&mut self) {
+    pub(crate) fn reset_caching_override(&mut self) {
         if let Some(caching) = &mut self.tracking
             && !self.multi.is_open()
             && !self.last_command.starts_with("client|")
@@ -64,7 +64,7 @@ impl Session {
     }
 
     /// Tracks the reads of a command queued in a transaction, given client-visible key names.
-    pub(in crate::server) fn track_queued_reads(
+    pub(crate) fn track_queued_reads(
         &mut self,
         server: &Server,
         spec: &'static Spec,
@@ -76,7 +76,7 @@ impl Session {
     }
 
     /// Tracks the keys that a command is about to read, given stored key names.
-    pub(in crate::server) fn track_reads(&mut self, server: &Server, spec: &Spec, args: &[&[u8]]) {
+    pub(crate) fn track_reads(&mut self, server: &Server, spec: &Spec, args: &[&[u8]]) {
         let Some(caching) = &mut self.tracking else { return };
         let is_cached = match caching.mode {
             TrackingMode::All => true,

@@ -5,24 +5,24 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::UnixMs;
-use crate::coordinator::reachability::Reachability;
-use crate::node::Node;
-use crate::node::common::clock;
-use crate::ring::layout::Layout;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Ticker;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_coordinator::reachability::Reachability;
+use kvorum_node::Node;
+use kvorum_node::common::clock;
+use kvorum_ring::layout::Layout;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Ticker;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const EVENTS_MAX: usize = 100;
 
 /// One change. Its text is the same on every node that sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::server) struct ClusterEvent {
+pub(crate) struct ClusterEvent {
     /// `failure`, `recovery`, `membership` or `election`.
-    pub(in crate::server) kind: &'static str,
-    pub(in crate::server) text: String,
+    pub(crate) kind: &'static str,
+    pub(crate) text: String,
 }
 
 /// What the events are about.
@@ -100,10 +100,10 @@ impl ClusterView {
 
 /// The events and their times, oldest first.
 #[derive(Debug, Default)]
-pub(in crate::server) struct EventLog(Mutex<VecDeque<(UnixMs, ClusterEvent)>>);
+pub(crate) struct EventLog(Mutex<VecDeque<(UnixMs, ClusterEvent)>>);
 
 impl EventLog {
-    pub(in crate::server) fn recent(&self) -> Vec<(UnixMs, ClusterEvent)> {
+    pub(crate) fn recent(&self) -> Vec<(UnixMs, ClusterEvent)> {
         self.0.lock().iter().cloned().collect()
     }
 
@@ -121,7 +121,7 @@ impl EventLog {
     }
 
     /// Records events until it is cancelled.
-    pub(in crate::server) async fn record_loop(&self, node: &Node) {
+    pub(crate) async fn record_loop(&self, node: &Node) {
         let text = format!("{} has started", node.cluster.id());
         self.record(ClusterEvent { kind: "recovery", text });
         let mut before = ClusterView::read(node, &ClusterView::default());

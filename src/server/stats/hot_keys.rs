@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::command::spec::Spec;
-use crate::ring::database::Database;
-use crate::runtime::lock::Mutex;
-use crate::runtime::thread;
+use kvorum_command::spec::Spec;
+use kvorum_ring::database::Database;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::thread;
 
 /// With more keys than this, the less used half is dropped.
 const KEYS_MAX: usize = 4_096;
@@ -22,7 +22,7 @@ type KeyCounts = HashMap<(Database, Vec<u8>), u64>;
 
 /// The sample that is being taken, if any.
 #[derive(Debug, Default)]
-pub(in crate::server) struct HotKeySampler {
+pub(crate) struct HotKeySampler {
     is_sampling: AtomicBool,
     counts: Mutex<KeyCounts>,
 }
@@ -30,7 +30,7 @@ pub(in crate::server) struct HotKeySampler {
 impl HotKeySampler {
     /// Records `calls` requests like this one.
     #[inline]
-    pub(in crate::server) fn record(&self, db: Database, spec: &Spec, args: &[&[u8]], calls: u64) {
+    pub(crate) fn record(&self, db: Database, spec: &Spec, args: &[&[u8]], calls: u64) {
         if self.is_sampling.load(Ordering::Relaxed) {
             self.count(db, spec, args, calls);
         }
@@ -56,7 +56,7 @@ impl HotKeySampler {
 
     /// Samples for `duration`, and returns the keys with their counts, the most used first. Blocks.
     /// Only one sample may be taken at a time.
-    pub(in crate::server) fn sample(&self, duration: Duration) -> Vec<((Database, Vec<u8>), u64)> {
+    pub(crate) fn sample(&self, duration: Duration) -> Vec<((Database, Vec<u8>), u64)> {
         self.is_sampling.store(true, Ordering::Relaxed);
         thread::sleep(duration);
         self.is_sampling.store(false, Ordering::Relaxed);

@@ -3,40 +3,38 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::unix_time;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::unix_time;
 
 /// Samples kept per event: the longest spike of each second.
-pub(in crate::server) const SAMPLES_MAX: usize = 160;
+pub(crate) const SAMPLES_MAX: usize = 160;
 
 /// One latency spike.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::server) struct LatencySample {
+pub(crate) struct LatencySample {
     /// Unix seconds.
-    pub(in crate::server) at: u64,
-    pub(in crate::server) ms: u64,
+    pub(crate) at: u64,
+    pub(crate) ms: u64,
 }
 
 /// The recent spikes of one event.
 #[derive(Debug, Default)]
-pub(in crate::server) struct LatencySeries {
-    pub(in crate::server) samples: VecDeque<LatencySample>,
-    pub(in crate::server) longest: u64,
+pub(crate) struct LatencySeries {
+    pub(crate) samples: VecDeque<LatencySample>,
+    pub(crate) longest: u64,
 }
 
 /// The recorded latency spikes, by event.
 #[derive(Debug, Default)]
-pub(in crate::server) struct LatencyMonitor(
-    pub(in crate::server) Mutex<BTreeMap<&'static str, LatencySeries>>,
-);
+pub(crate) struct LatencyMonitor(pub(crate) Mutex<BTreeMap<&'static str, LatencySeries>>);
 
 /// The current time in Unix seconds.
-pub(in crate::server) fn seconds_now() -> u64 {
+pub(crate) fn seconds_now() -> u64 {
     unix_time().as_secs()
 }
 
 impl LatencySeries {
-    pub(in crate::server) fn record(&mut self, new: LatencySample) {
+    pub(crate) fn record(&mut self, new: LatencySample) {
         self.longest = self.longest.max(new.ms);
         match self.samples.back_mut() {
             Some(last) if last.at == new.at => last.ms = last.ms.max(new.ms),
@@ -50,7 +48,7 @@ impl LatencySeries {
 
 impl LatencyMonitor {
     /// Records a latency spike.
-    pub(in crate::server) fn record(&self, event: &'static str, took: Duration) {
+    pub(crate) fn record(&self, event: &'static str, took: Duration) {
         let sample = LatencySample { at: seconds_now(), ms: took.as_millis() as u64 };
         self.0.lock().entry(event).or_default().record(sample);
     }

@@ -2,7 +2,7 @@
 //!
 //! Anything that cannot be read is 0 or `unknown`: a request does not fail over a statistic.
 
-use crate::runtime::host;
+use kvorum_runtime::host;
 
 /// Clock ticks per second in `/proc/self/stat`. Linux guarantees this rate to programs, whatever
 /// its internal one is.
@@ -20,22 +20,22 @@ fn field(text: &str, name: &str) -> Option<u64> {
 }
 
 /// The resident set size, in bytes.
-pub(in crate::server) fn resident() -> u64 {
+pub(crate) fn resident() -> u64 {
     kilobytes("self/status", "VmRSS")
 }
 
 /// The peak of [`resident`].
-pub(in crate::server) fn resident_peak() -> u64 {
+pub(crate) fn resident_peak() -> u64 {
     kilobytes("self/status", "VmHWM")
 }
 
 /// The machine's total memory, in bytes.
-pub(in crate::server) fn machine_memory() -> u64 {
+pub(crate) fn machine_memory() -> u64 {
     kilobytes("meminfo", "MemTotal")
 }
 
 /// The process's system and user CPU time, in seconds.
-pub(in crate::server) fn cpu_time() -> (f64, f64) {
+pub(crate) fn cpu_time() -> (f64, f64) {
     let text = host::read_proc("self/stat");
     ticks(&text).map_or((0.0, 0.0), |(user, system)| {
         (system as f64 / TICKS_PER_SECOND, user as f64 / TICKS_PER_SECOND)
@@ -51,7 +51,7 @@ fn ticks(stat: &str) -> Option<(u64, u64)> {
 }
 
 /// The system's name and version, as `uname -srm` prints them.
-pub(in crate::server) fn system() -> String {
+pub(crate) fn system() -> String {
     let release = host::read_proc("sys/kernel/osrelease");
     let release = match release.trim() {
         "" => "unknown",

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::metrics::counters::Metrics;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::{Instant, Ticker};
+use kvorum_metrics::counters::Metrics;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::{Instant, Ticker};
 
 /// The sampling interval, as in Redis.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -15,15 +15,15 @@ const SAMPLES_MAX: usize = 16;
 
 /// Rates per second.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub(in crate::server) struct Throughput {
-    pub(in crate::server) commands: f64,
-    pub(in crate::server) input_bytes: f64,
-    pub(in crate::server) output_bytes: f64,
+pub(crate) struct Throughput {
+    pub(crate) commands: f64,
+    pub(crate) input_bytes: f64,
+    pub(crate) output_bytes: f64,
 }
 
 /// A sliding window of counter samples.
 #[derive(Debug, Default)]
-pub(in crate::server) struct ThroughputSampler(Mutex<VecDeque<(Instant, [u64; 3])>>);
+pub(crate) struct ThroughputSampler(Mutex<VecDeque<(Instant, [u64; 3])>>);
 
 impl ThroughputSampler {
     fn sample(&self, now: Instant, counts: [u64; 3]) {
@@ -35,7 +35,7 @@ impl ThroughputSampler {
     }
 
     /// Samples the counters periodically.
-    pub(in crate::server) async fn sample_loop(&self, metrics: &Metrics) {
+    pub(crate) async fn sample_loop(&self, metrics: &Metrics) {
         let counters = [
             &metrics.total_commands_processed,
             &metrics.total_net_input_bytes,
@@ -49,7 +49,7 @@ impl ThroughputSampler {
     }
 
     /// The rates between the oldest and the newest sample.
-    pub(in crate::server) fn current(&self) -> Throughput {
+    pub(crate) fn current(&self) -> Throughput {
         let samples = self.0.lock();
         let (Some((began, first)), Some((ended, last))) = (samples.front(), samples.back()) else {
             return Throughput::default();

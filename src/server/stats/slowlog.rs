@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::node::common::command_trace::SlowCommand;
-use crate::resp::reply::Reply;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::unix_time;
-use crate::server::client_registry::{CONSOLE_CLIENT_NAME, ClientInfo};
+use crate::client_registry::{CONSOLE_CLIENT_NAME, ClientInfo};
+use kvorum_node::common::command_trace::SlowCommand;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::unix_time;
 
 #[derive(Debug)]
 struct SlowlogEntry {
@@ -23,11 +23,11 @@ struct SlowlogEntry {
 
 /// The next id and the entries, newest first.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Slowlog(Mutex<(i64, VecDeque<SlowlogEntry>)>);
+pub(crate) struct Slowlog(Mutex<(i64, VecDeque<SlowlogEntry>)>);
 
 impl Slowlog {
     /// Records a command, and keeps only the newest `max_len` entries.
-    pub(in crate::server) fn record(&self, client: &ClientInfo, slow: SlowCommand, max_len: usize) {
+    pub(crate) fn record(&self, client: &ClientInfo, slow: SlowCommand, max_len: usize) {
         let mut log = self.0.lock();
         let (next, entries) = &mut *log;
         let entry = SlowlogEntry {
@@ -43,22 +43,22 @@ impl Slowlog {
     }
 
     /// The number of entries.
-    pub(in crate::server) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.lock().1.len()
     }
 
     /// Removes all entries.
-    pub(in crate::server) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.lock().1.clear();
     }
 
     /// Writes the newest `count` entries, as SLOWLOG GET does.
-    pub(in crate::server) fn get(&self, count: usize, out: &mut Reply) {
+    pub(crate) fn get(&self, count: usize, out: &mut Reply) {
         self.write(count, |_| true, out);
     }
 
     /// The same without the console's own commands.
-    pub(in crate::server) fn get_for_console(&self, count: usize, out: &mut Reply) {
+    pub(crate) fn get_for_console(&self, count: usize, out: &mut Reply) {
         self.write(count, |entry| entry.name != CONSOLE_CLIENT_NAME, out);
     }
 

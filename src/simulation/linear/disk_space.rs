@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::net::simulated as network;
 use crate::platform::Instant;
 use crate::simulation::harness::conditions::MAXDISK;
 use crate::simulation::seeds::simulate;
@@ -11,6 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
 use crate::support::group_view::GroupView;
 use crate::support::poll::until;
+use kvorum_net::simulated as network;
 
 use super::group::{WITHIN, await_field, connect, number, options, others, start, write};
 

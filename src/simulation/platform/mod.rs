@@ -15,22 +15,23 @@ use std::time::Duration;
 use fastrand::Rng;
 use rustix::process::Signal;
 
-use crate::cli::serve::{ExitAction, serve};
-use crate::config::descriptor::server_command;
-use crate::config::settings::Settings;
-use crate::config::source::SettingSources;
-use crate::net::simulated::{self as network, address_of};
-use crate::runtime::simulator::{self, Machine, ProcessId};
-use crate::storage::log::disk::Disk;
-use crate::storage::log::tests::sim_disk::SimDisk;
 use crate::support::disk_delay::DiskDelay;
+use kvorum_cli::serve::{ExitAction, serve};
+use kvorum_config::descriptor::server_command;
+use kvorum_config::settings::Settings;
+use kvorum_config::source::SettingSources;
+use kvorum_net::simulated::{self as network, address_of};
+use kvorum_runtime::simulator::{self, Machine, ProcessId};
+use kvorum_runtime::{error, info};
+use kvorum_storage::log::disk::Disk;
+use kvorum_storage::log::tests::sim_disk::SimDisk;
 
 use super::harness::nodes::{Addresses, Launch, WAN_ROUND_TRIP};
 
 pub(crate) type SavedDir = saved_dir::SavedDir;
 pub(crate) type Cut = network::Cut;
 pub(crate) type Edge = network::Edge;
-pub(crate) type Instant = crate::runtime::time::Instant;
+pub(crate) type Instant = kvorum_runtime::time::Instant;
 
 /// A probe costs as much as many simulated milliseconds.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -64,7 +65,7 @@ impl Host {
             match outcome {
                 Ok(ExitAction::Stop) => {}
                 Ok(ExitAction::Restart) => host.start(settings),
-                Err(why) => tracing::error!("{} cannot serve: {why}", settings.node),
+                Err(why) => error!("{} cannot serve: {why}", settings.node),
             }
         });
         self.process.set(ProcessState::Running(process));
@@ -201,7 +202,7 @@ impl Testbed {
     }
 
     pub(crate) fn set_disk_delay(&self, id: usize, delay: DiskDelay) {
-        self.hosts[&id].disk.set_delay(delay);
+        self.hosts[&id].disk.set_delay(delay.calls, delay.ms);
     }
 
     pub(crate) fn set_lookup_time(&self, time: Duration) {
@@ -260,7 +261,7 @@ impl Testbed {
     }
 
     pub(crate) fn log(&self, event: &str) {
-        tracing::info!("{event}");
+        info!("{event}");
     }
 
     /// A panic ends the simulation by itself.

@@ -1,6 +1,6 @@
 //! Copies and exchanges the data directories of nodes that are down or paused.
 
-use crate::storage::log::tests::sim_disk::SimDisk;
+use kvorum_storage::log::tests::sim_disk::SimDisk;
 
 use super::Testbed;
 

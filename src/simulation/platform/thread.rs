@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::runtime::simulator::{self, SimulatedTask};
+use kvorum_runtime::simulator::{self, SimulatedTask};
 
 pub(crate) fn sleep(duration: Duration) {
-    crate::runtime::thread::sleep(duration);
+    kvorum_runtime::thread::sleep(duration);
 }
 
 pub(crate) fn spawn<T: 'static>(work: impl FnOnce() -> T + 'static) -> JoinHandle<T> {

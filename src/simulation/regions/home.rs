@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::harness::home::{SETUPS, draw_events, run};
-use crate::net::simulated as network;
 use crate::platform::thread;
 use crate::simulation::seeds::{simulate, simulate_setups};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
+use kvorum_net::simulated as network;
 
 use super::{EU, two_regions};
 

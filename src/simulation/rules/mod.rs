@@ -18,12 +18,12 @@ mod tombstones;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::net::simulated as network;
 use crate::platform::{Instant, thread};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence;
 use crate::support::poll::until;
+use kvorum_net::simulated as network;
 
 const WITHIN: Duration = Duration::from_secs(60);
 

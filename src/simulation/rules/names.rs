@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::net::simulated as network;
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
+use kvorum_net::simulated as network;
 
 use super::{assert_never_wrong, run, settle, try_run};
 

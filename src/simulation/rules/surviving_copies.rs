@@ -1,12 +1,12 @@
 //! Whatever else is lost, a write that some member's disk still has reaches every replica.
 
 use crate::simulation::seeds::simulate;
-use crate::storage::log::disk::local_disk;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
 use crate::support::hosts::Backup;
 use crate::support::poll::until;
+use kvorum_storage::log::disk::local_disk;
 
 use super::{
     EVENTUAL, FILLERS, VNODES, WITHIN, await_equal, fill_vnodes, run, run_each, settle, start,

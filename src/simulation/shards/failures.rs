@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::platform::{Instant, thread};
-use crate::ring::slot::slot_of;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::WITHIN;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
 use crate::support::poll::until;
+use kvorum_ring::slot::slot_of;
 
 use super::groups::await_balance;
 use super::{ask, await_reply, leaders, sharded, show, start, views};

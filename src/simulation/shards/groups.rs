@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use crate::platform::{Instant, thread};
-use crate::ring::slot::slot_of;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::WITHIN;
 use crate::support::client::{Value, text};
 use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
 use crate::support::poll::until;
+use kvorum_ring::slot::slot_of;
 
 use super::{ask, await_reply, leaders, sharded, start, views};
 

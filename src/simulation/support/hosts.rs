@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::cli;
 use crate::harness::nodes::WAN_ROUND_TRIP;
-use crate::net::simulated::{self as network, address_of};
 use crate::platform::{Cut, Edge, SavedDir, Testbed};
-use crate::runtime::simulator::{self, Machine};
 use crate::simulation::log;
-use crate::storage::log::disk::{Disk, FileMode};
-use crate::storage::log::tests::sim_disk::SimDisk;
+use kvorum_cli as cli;
+use kvorum_net::simulated::{self as network, address_of};
+use kvorum_runtime::simulator::{self, Machine};
+use kvorum_storage::log::disk::{Disk, FileMode};
+use kvorum_storage::log::tests::sim_disk::SimDisk;
 
 use super::cluster::{Cluster, Options, Ports};
 use super::disk_delay::DiskDelay;

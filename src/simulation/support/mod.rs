@@ -31,7 +31,7 @@ use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::net::simulated::SimulatedSocket;
+use kvorum_net::simulated::SimulatedSocket;
 
 /// What the client needs of std's type. It uses one timeout for everything.
 #[derive(Clone, Debug)]

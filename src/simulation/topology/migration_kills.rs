@@ -1,9 +1,9 @@
 //! Kills the source, the target and the metadata leader in each stage of a vnode migration.
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::wire::Cursor;
-use crate::ring::topology::{MigrationStage, Topology};
 use crate::simulation::seeds::simulate;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::wire::Cursor;
+use kvorum_ring::topology::{MigrationStage, Topology};
 
 use crate::support::admin::{WITHIN, await_status, check_keys, commit, status, write_keys};
 use crate::support::cluster::{Cluster, Options};

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::wire::Cursor;
 use crate::platform::thread;
-use crate::ring::contract::Contract;
-use crate::ring::member::Member;
-use crate::ring::topology::Topology;
 use crate::simulation::seeds::simulate;
-use crate::storage::node_state;
+use kvorum_base::id::NodeId;
+use kvorum_base::wire::Cursor;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::Topology;
+use kvorum_storage::node_state;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};

@@ -19,20 +19,20 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::storage::load::replay::KeyFrame;
-use crate::storage::log::Log;
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::segment::SEGMENT_HEADER_SIZE;
-use crate::storage::log::syncer::LostRange;
-use crate::storage::store::Store;
-use crate::storage::store::block::{Block, TAGS};
-use crate::storage::store::cold_read::ReadMode;
-use crate::storage::store::vnode_read::{fits_frame, record_of};
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::record::{self, Record};
+use crate::load::replay::KeyFrame;
+use crate::log::Log;
+use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::log::position::LogPosition;
+use crate::log::segment::SEGMENT_HEADER_SIZE;
+use crate::log::syncer::LostRange;
+use crate::store::Store;
+use crate::store::block::{Block, TAGS};
+use crate::store::cold_read::ReadMode;
+use crate::store::vnode_read::{fits_frame, record_of};
+use crate::store::vnode_write::VnodeWrite;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_value::record::{self, Record};
 
 /// Bytes per read.
 const READ_SIZE: usize = 1 << 20;
@@ -213,7 +213,7 @@ impl VnodeWrite<'_> {
 }
 
 /// Reads the frames of a segment in chunks, up to the first invalid one.
-pub(in crate::storage) struct FrameReader<'a> {
+pub(crate) struct FrameReader<'a> {
     log: &'a Log,
     lane: usize,
     number: u32,
@@ -225,12 +225,7 @@ pub(in crate::storage) struct FrameReader<'a> {
 }
 
 impl<'a> FrameReader<'a> {
-    pub(in crate::storage) fn new(
-        log: &'a Log,
-        lane: usize,
-        number: u32,
-        offset: usize,
-    ) -> FrameReader<'a> {
+    pub(crate) fn new(log: &'a Log, lane: usize, number: u32, offset: usize) -> FrameReader<'a> {
         FrameReader { log, lane, number, bytes: BytesMut::new(), offset, consumed: 0 }
     }
 
@@ -241,10 +236,7 @@ impl<'a> FrameReader<'a> {
 
     /// The next frame that starts before `end`; `None` after the last one, or at the first
     /// unreadable one.
-    pub(in crate::storage) fn next_frame(
-        &mut self,
-        end: u32,
-    ) -> Option<(WalFrameHeader, LogPosition, &[u8])> {
+    pub(crate) fn next_frame(&mut self, end: u32) -> Option<(WalFrameHeader, LogPosition, &[u8])> {
         if self.position() >= end as usize {
             return None;
         }

@@ -17,9 +17,9 @@
 
 use std::collections::VecDeque;
 
-use crate::storage::log::{Log, SegmentInfo};
-use crate::storage::store::Store;
-use crate::storage::store::block::Generation;
+use crate::log::{Log, SegmentInfo};
+use crate::store::Store;
+use crate::store::block::Generation;
 
 /// The generations of one lane.
 #[derive(Debug, Default)]

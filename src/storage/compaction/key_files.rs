@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use crate::storage::load::key_file::{KeyFileBuilder, key_file_number};
-use crate::storage::log::Log;
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::scan::{CHUNK, FrameScanner, LaneIdentity, ScanItem};
-use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir};
+use crate::load::key_file::{KeyFileBuilder, key_file_number};
+use crate::log::Log;
+use crate::log::frame::FrameKind;
+use crate::log::scan::{CHUNK, FrameScanner, LaneIdentity, ScanItem};
+use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir};
 
 /// Reads a segment's bytes at an offset.
 pub(super) type SegmentReader = Box<dyn FnMut(u64, &mut [u8]) -> io::Result<usize> + Send + Sync>;
@@ -48,7 +48,7 @@ struct KeyFileJob {
 }
 
 impl KeyFileWriter {
-    pub(in crate::storage) fn new(log: Arc<Log>) -> KeyFileWriter {
+    pub(crate) fn new(log: Arc<Log>) -> KeyFileWriter {
         let done = (0..log.lanes()).map(|_| None).collect();
         KeyFileWriter { log, done, job: None, written: 0 }
     }
@@ -63,7 +63,7 @@ impl KeyFileWriter {
     ///
     /// # Errors
     /// A disk error. The current segment has no key file and may get one later.
-    pub(in crate::storage) fn step(&mut self) -> io::Result<Option<u64>> {
+    pub(crate) fn step(&mut self) -> io::Result<Option<u64>> {
         let job = match self.job.take() {
             Some(job) => Some(job),
             None => self.next_job()?,

@@ -1,7 +1,7 @@
 //! Per-lane compaction state: the estimate of live bytes and the work in progress.
 
-use crate::runtime::time::Instant;
-use crate::storage::log::compaction_policy::smoothed_live_bytes;
+use crate::log::compaction_policy::smoothed_live_bytes;
+use kvorum_runtime::time::Instant;
 
 use super::generations::Generations;
 use super::rewrite::LaneRewrite;

@@ -5,13 +5,13 @@ use std::io;
 
 use bytes::BytesMut;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::storage::log::prewrite;
-use crate::storage::store::Store;
-use crate::storage::store::block::Block;
-use crate::value::entry::Entry;
-use crate::value::record::encode_entry;
+use crate::log::prewrite;
+use crate::store::Store;
+use crate::store::block::Block;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::encode_entry;
 
 /// Whether a block is so large that its State frame is written off-lock.
 pub(super) fn needs_off_lock_move(block: &Block) -> bool {

@@ -51,8 +51,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::runtime::lock::{Condvar, Mutex};
-use crate::runtime::time::Instant;
+use kvorum_runtime::error;
+use kvorum_runtime::lock::{Condvar, Mutex};
+use kvorum_runtime::time::Instant;
 
 use super::load::key_file::key_file_name;
 use super::log::compaction_policy::{
@@ -251,7 +252,7 @@ impl CompactionHandle {
     }
 
     /// Prevents the removal of segments until the guard is dropped.
-    pub fn pause_removals(&self) -> RemovalGuard<'_> {
+    pub(crate) fn pause_removals(&self) -> RemovalGuard<'_> {
         *self.removal_guards.lock() += 1;
         RemovalGuard(self)
     }
@@ -751,7 +752,7 @@ impl Compactor {
     fn report_error(&self, error: String) {
         let mut status = self.shared.status.lock();
         if status.last_error.as_ref() != Some(&error) {
-            tracing::error!("{error}");
+            error!("{error}");
             status.last_error = Some(error);
         }
     }
@@ -767,7 +768,7 @@ impl Drop for PanicReporter {
             (status.panicked, status.running, status.requested, status.last_failed) =
                 (true, false, false, true);
             status.last_error = Some(PANIC_MESSAGE.to_owned());
-            tracing::error!("{PANIC_MESSAGE}");
+            error!("{PANIC_MESSAGE}");
         }
     }
 }

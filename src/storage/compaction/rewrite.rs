@@ -26,15 +26,15 @@ use std::ops::Range;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE};
-use crate::storage::log::{Log, LogError, SegmentInfo};
-use crate::storage::store::Store;
-use crate::storage::store::block::{Block, TAGS};
-use crate::storage::store::table::{TableCursor, prefetch_start};
-use crate::storage::store::vnode_read::{fits_frame, record_of};
-use crate::storage::store::vnode_write::VnodeWrite;
+use crate::log::frame::{self, FrameKind, HEADER_SIZE};
+use crate::log::{Log, LogError, SegmentInfo};
+use crate::store::Store;
+use crate::store::block::{Block, TAGS};
+use crate::store::table::{TableCursor, prefetch_start};
+use crate::store::vnode_read::{fits_frame, record_of};
+use crate::store::vnode_write::VnodeWrite;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
 
 use super::generations::OldestGeneration;
 use super::large_values::needs_off_lock_move;
@@ -63,7 +63,7 @@ struct RewriteCursor {
 
 /// A rewrite in progress in one lane.
 pub(super) struct LaneRewrite {
-    pub(in crate::storage) lane: usize,
+    pub(crate) lane: usize,
     /// The generation to rewrite; `None` for the whole lane.
     pub(super) generation: Option<OldestGeneration>,
     /// Bytes appended so far.
@@ -120,7 +120,7 @@ enum RewriteBatch {
 
 impl LaneRewrite {
     /// Starts rewriting a whole lane; `None` if it has no sealed segment.
-    pub(in crate::storage) fn new(log: &Log, lane: usize) -> Option<LaneRewrite> {
+    pub(crate) fn new(log: &Log, lane: usize) -> Option<LaneRewrite> {
         let sealed = log.segments(lane);
         let last = sealed.last()?.number;
         Some(LaneRewrite::up_to(log, lane, sealed, last))
@@ -157,11 +157,7 @@ impl LaneRewrite {
     ///
     /// # Errors
     /// A disk operation failed. Retry the step later.
-    pub(in crate::storage) fn step(
-        &mut self,
-        store: &Store,
-        log: &Log,
-    ) -> Result<RewriteStep, LogError> {
+    pub(crate) fn step(&mut self, store: &Store, log: &Log) -> Result<RewriteStep, LogError> {
         if self.unwritten.is_over_limit() {
             self.unwritten.write_out(log)?;
         }

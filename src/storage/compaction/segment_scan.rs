@@ -18,18 +18,18 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::base::prefetch::prefetch;
-use crate::base::time::UnixMs;
-use crate::runtime::time::{Instant, unix_time};
-use crate::storage::load::replay::KeyFrame;
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::scan::{FrameScanner, ScanItem};
-use crate::storage::log::{CommitPoint, Log, LogError, SegmentInfo};
-use crate::storage::store::Store;
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::record;
+use crate::load::replay::KeyFrame;
+use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::log::position::LogPosition;
+use crate::log::scan::{FrameScanner, ScanItem};
+use crate::log::{CommitPoint, Log, LogError, SegmentInfo};
+use crate::store::Store;
+use crate::store::vnode_write::VnodeWrite;
+use kvorum_base::id::VnodeId;
+use kvorum_base::prefetch::prefetch;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::time::{Instant, unix_time};
+use kvorum_value::record;
 
 use super::key_files::{SegmentReader, scan};
 use super::large_values::needs_off_lock_move;
@@ -75,7 +75,7 @@ impl UnwrittenBytes {
     ///
     /// # Errors
     /// The write failed. The frames are still pending.
-    pub(in crate::storage) fn write_out(&mut self, log: &Log) -> Result<(), LogError> {
+    pub(crate) fn write_out(&mut self, log: &Log) -> Result<(), LogError> {
         log.write_out(&self.commit)?;
         log.pace_background_writes(&self.commit);
         self.commit.clear();
@@ -161,8 +161,8 @@ impl ScanBatch {
 }
 
 /// The compaction of one segment by scanning it.
-pub(in crate::storage) struct SegmentScan {
-    pub(in crate::storage) lane: usize,
+pub(crate) struct SegmentScan {
+    pub(crate) lane: usize,
     pub(super) segment: SegmentInfo,
     /// An fsync of the segment has failed, so corruption in it is expected and harmless.
     is_lossy: bool,
@@ -184,7 +184,7 @@ pub(in crate::storage) struct SegmentScan {
 }
 
 /// Why a scan cannot continue.
-pub(in crate::storage) enum SegmentScanError {
+pub(crate) enum SegmentScanError {
     Disk(io::Error),
     Corrupt(u64),
     /// The value of the key at this offset exceeds the maximum frame size.
@@ -198,7 +198,7 @@ impl From<io::Error> for SegmentScanError {
 }
 
 impl SegmentScan {
-    pub(in crate::storage) fn new(
+    pub(crate) fn new(
         log: &Arc<Log>,
         store: &Store,
         lane: usize,
@@ -337,13 +337,13 @@ impl SegmentScan {
     }
 
     /// The offset up to which the segment has been read.
-    pub(in crate::storage) fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.scan.position()
     }
 
     /// Does a bounded amount of work and returns the bytes moved; `None` once all frames have been
     /// checked.
-    pub(in crate::storage) fn step(
+    pub(crate) fn step(
         &mut self,
         store: &Store,
         log: &Log,

@@ -34,23 +34,23 @@ use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
 
-use crate::base::id::{Boot, VnodeId};
-use crate::runtime::time::Instant;
-use crate::storage::load::key_file::key_file_name;
-use crate::storage::log::disk::{copy, local_disk};
-use crate::storage::log::frame::{self, FrameKind};
-use crate::storage::log::position::unpack_position;
-use crate::storage::log::segment::{durable_mark, lane_dir, length_mark, segment_name};
-use crate::storage::log::{Log, SegmentInfo};
-use crate::storage::node_state;
-use crate::storage::node_state::absent_peers::AbsentPeers;
-use crate::storage::node_state::state_file::NodeStateFile;
-use crate::storage::node_state::topology_file;
+use crate::load::key_file::key_file_name;
+use crate::log::disk::{copy, local_disk};
+use crate::log::frame::{self, FrameKind};
+use crate::log::position::unpack_position;
+use crate::log::segment::{durable_mark, lane_dir, length_mark, segment_name};
+use crate::log::{Log, SegmentInfo};
+use crate::node_state;
+use crate::node_state::absent_peers::AbsentPeers;
+use crate::node_state::state_file::NodeStateFile;
+use crate::node_state::topology_file;
+use kvorum_base::id::{Boot, VnodeId};
+use kvorum_runtime::time::Instant;
 
 use super::CompactionHandle;
 
 /// Boot numbers skipped for incarnations that the original node starts after the snapshot.
-pub const BOOT_GAP: u16 = 256;
+pub(crate) const BOOT_GAP: u16 = 256;
 
 /// Statistics of a completed snapshot.
 #[derive(Clone, Copy, PartialEq, Debug)]

@@ -6,16 +6,16 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::base::wire::WireError;
-use crate::storage::log::Log;
-use crate::storage::log::disk::remove_if_exists;
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
-use crate::storage::log::position::unpack_position;
-use crate::storage::log::segment::lane_dir;
-use crate::storage::store::Store;
-use crate::value::record::decode_key;
+use crate::log::Log;
+use crate::log::disk::remove_if_exists;
+use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::log::position::unpack_position;
+use crate::log::segment::lane_dir;
+use crate::store::Store;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::WireError;
+use kvorum_value::record::decode_key;
 
 use super::key_file::key_file_name;
 

@@ -16,25 +16,23 @@ use std::path::{Path, PathBuf};
 
 use smallvec::SmallVec;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::VnodeId;
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::base::time::Hlc;
-use crate::base::wire::WireError;
-use crate::causality::watermark::Watermark;
-use crate::storage::log::LogLayout;
-use crate::storage::log::frame::{FrameKind, WalFrameHeader};
-use crate::storage::log::scan::{
-    AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix,
-};
-use crate::storage::log::segment::SEAL;
-use crate::storage::log::segment::{
+use crate::log::LogLayout;
+use crate::log::frame::{FrameKind, WalFrameHeader};
+use crate::log::scan::{AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix};
+use crate::log::segment::SEAL;
+use crate::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, is_end_mark, read_durable_mark,
     read_length_mark, read_txn_mark, segment_name, segment_number,
 };
-use crate::storage::node_state::{self, LastShutdown};
-use crate::value::record;
-use crate::value::state_part::StatePart;
+use crate::node_state::{self, LastShutdown};
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::time::Hlc;
+use kvorum_base::wire::WireError;
+use kvorum_causality::watermark::Watermark;
+use kvorum_value::record;
+use kvorum_value::state_part::StatePart;
 
 use super::torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
 use super::{CorruptRange, Corruption, TornTail};

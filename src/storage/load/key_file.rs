@@ -34,23 +34,23 @@
 use std::io;
 use std::path::Path;
 
-use crate::base::id::{Actor, VnodeId};
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::ring::database::flush_marker_scope;
-use crate::ring::slot::vnode_capacity;
-use crate::storage::log::disk::{Disk, remove_if_exists};
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE};
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, temp_name};
-use crate::storage::store::Store;
-use crate::value::compressed::PackedBytes;
-use crate::value::plain_string::PlainString;
-use crate::value::record::{self, Record};
+use crate::log::disk::{Disk, remove_if_exists};
+use crate::log::frame::{FrameKind, HEADER_SIZE};
+use crate::log::position::LogPosition;
+use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, temp_name};
+use crate::store::Store;
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::database::flush_marker_scope;
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::{self, Record};
 
 /// The key file format version that this program reads and writes.
-pub const FORMAT: u16 = 1;
+pub(crate) const FORMAT: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"kvorumhn";
 
@@ -71,18 +71,18 @@ const LZ4: u8 = 32;
 const FRAME_KIND: u8 = 16;
 
 /// The name of a segment's key file.
-pub fn key_file_name(number: u32) -> String {
+pub(crate) fn key_file_name(number: u32) -> String {
     format!("{number:010}.hint")
 }
 
 /// Parses the segment number from a key file's name.
-pub fn key_file_number(name: &str) -> Option<u32> {
+pub(crate) fn key_file_number(name: &str) -> Option<u32> {
     name.strip_suffix(".hint").filter(|digits| digits.len() == 10)?.parse().ok()
 }
 
 /// The metadata of a plain string whose value is only in the segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct KeyStub<'a> {
+pub(crate) struct KeyStub<'a> {
     /// Its key.
     pub key: &'a [u8],
     /// The write that set it.
@@ -103,7 +103,7 @@ pub struct KeyStub<'a> {
 
 /// The content of a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RowContent<'a> {
+pub(crate) enum RowContent<'a> {
     /// A State frame whose value is only in the segment.
     Metadata(KeyStub<'a>),
     /// The frame's kind and payload, as in the segment.
@@ -112,7 +112,7 @@ pub enum RowContent<'a> {
 
 /// One frame as recorded in a key file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct KeyFileRow<'a> {
+pub(crate) struct KeyFileRow<'a> {
     /// The frame's vnode.
     pub vnode: VnodeId,
     /// The frame's position in the log.
@@ -126,7 +126,7 @@ impl KeyFileRow<'_> {
     ///
     /// # Errors
     /// The payload is not a valid record. Nothing was changed.
-    pub fn replay(&self, store: &Store) -> Result<(), WireError> {
+    pub(crate) fn replay(&self, store: &Store) -> Result<(), WireError> {
         store.write(self.vnode, UnixMs(0), |vnode| match &self.content {
             RowContent::Frame(kind, payload) => vnode.replay(*kind, self.position, payload),
             RowContent::Metadata(stub) => {
@@ -147,7 +147,7 @@ impl KeyStub<'_> {
 
 /// Builds a key file in memory.
 #[derive(Debug)]
-pub struct KeyFileBuilder {
+pub(crate) struct KeyFileBuilder {
     head: SegmentHeader,
     segment_len: u32,
     rows: Vec<u8>,
@@ -156,13 +156,19 @@ pub struct KeyFileBuilder {
 
 impl KeyFileBuilder {
     /// Starts the key file of the sealed segment with this header and length.
-    pub fn new(head: SegmentHeader, segment_len: u32) -> KeyFileBuilder {
+    pub(crate) fn new(head: SegmentHeader, segment_len: u32) -> KeyFileBuilder {
         KeyFileBuilder { head, segment_len, rows: Vec::new(), end: SEGMENT_HEADER_SIZE as u32 }
     }
 
     /// Adds the segment's next frame. Returns `false` if the key file has become too large to be
     /// useful; the caller then discards it.
-    pub fn add(&mut self, vnode: VnodeId, offset: u32, kind: FrameKind, payload: &[u8]) -> bool {
+    pub(crate) fn add(
+        &mut self,
+        vnode: VnodeId,
+        offset: u32,
+        kind: FrameKind,
+        payload: &[u8],
+    ) -> bool {
         if kind == FrameKind::Mark {
             return true;
         }
@@ -211,7 +217,7 @@ impl KeyFileBuilder {
     }
 
     /// The file's bytes.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(PREFACE_SIZE + self.rows.len());
         out.put(MAGIC);
         out.put_u16(FORMAT);
@@ -230,7 +236,7 @@ impl KeyFileBuilder {
     /// # Errors
     /// A disk error. There is no key file then, but there may be a `.hint.new`: the next attempt
     /// replaces it, and it is removed with its segment or at the next start.
-    pub fn write(&self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    pub(crate) fn write(&self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let name = key_file_name(self.head.number);
         let (path, fresh) = (dir.join(&name), dir.join(temp_name(&name)));
         remove_if_exists(disk, &fresh)?;
@@ -267,7 +273,7 @@ fn crc_of(file: &[u8]) -> u32 {
 
 /// A key file that has been read and fully validated.
 #[derive(Debug)]
-pub struct KeyFile {
+pub(crate) struct KeyFile {
     bytes: Vec<u8>,
     head: SegmentHeader,
     segment_len: u32,
@@ -276,7 +282,7 @@ pub struct KeyFile {
 impl KeyFile {
     /// Reads the key file at `path` for the segment with this header and length. `None` if it is
     /// missing or invalid; the segment itself must then be read.
-    pub fn read(
+    pub(crate) fn read(
         disk: &dyn Disk,
         path: &Path,
         head: &SegmentHeader,
@@ -317,7 +323,7 @@ impl KeyFile {
 
     /// The file's size in bytes.
     #[cfg(test)]
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.bytes.len()
     }
 
@@ -332,7 +338,7 @@ impl KeyFile {
     }
 
     /// The rows, in frame order.
-    pub fn rows(&self) -> impl Iterator<Item = KeyFileRow<'_>> {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = KeyFileRow<'_>> {
         let mut rows = self.row_decoder();
         std::iter::from_fn(move || {
             rows.next_row().expect("rows were validated when the file was read")
@@ -416,8 +422,8 @@ fn decode_u32(cursor: &mut Cursor<'_>) -> Result<u32, WireError> {
 
 #[cfg(test)]
 mod tests {
-    use crate::storage::log::disk::RealDisk;
-    use crate::value::record::encode_plain;
+    use crate::log::disk::RealDisk;
+    use kvorum_value::record::encode_plain;
 
     use super::*;
     use proptest::prelude::*;

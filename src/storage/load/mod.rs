@@ -20,7 +20,7 @@
 
 mod entries;
 pub mod inspect;
-pub mod key_file;
+pub(crate) mod key_file;
 mod rebuild;
 pub(super) mod replay;
 pub(super) mod torn_tail;
@@ -34,14 +34,15 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use crate::base::id::VnodeId;
-use crate::base::size::format_thousands;
-use crate::base::time::Hlc;
-use crate::base::wire::WireError;
-use crate::ring::slot::vnode_capacity;
-use crate::runtime::host;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
+use kvorum_base::id::VnodeId;
+use kvorum_base::size::format_thousands;
+use kvorum_base::time::Hlc;
+use kvorum_base::wire::WireError;
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_runtime::host;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Instant;
+use kvorum_runtime::{error, info, warn};
 
 use super::log::scan::{
     AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix, was_closed,
@@ -198,7 +199,7 @@ pub struct RecoveryReport {
 
 impl RecoveryReport {
     fn record(&mut self, layout: LogLayout, damage: CorruptRange) {
-        tracing::error!("damaged log: {damage}");
+        error!("damaged log: {damage}");
         self.damaged.extend(damage.suspect.in_lane(layout, damage.lane));
         if self.corruptions.len() < LISTED_MAX {
             self.corruptions.push(damage);
@@ -517,7 +518,7 @@ impl<'a> LaneReader<'a> {
         let SegmentOutline { number, len, .. } = segment;
         let frames = survey.frames_after(at);
         let cut = TornTail { lane: self.home.lane, segment: number, at, bytes: len - at, frames };
-        tracing::warn!("the log has a torn tail: {cut}");
+        warn!("the log has a torn tail: {cut}");
         report.torn_tails.push(cut);
     }
 }
@@ -558,7 +559,7 @@ fn report_progress(
         count_keys(store, layout, progress);
         if logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
             logged_at = Instant::now();
-            tracing::info!("recovering: {}", progress_line(progress, begun.elapsed()));
+            info!("recovering: {}", progress_line(progress, begun.elapsed()));
         }
     }
 }

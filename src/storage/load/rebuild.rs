@@ -11,14 +11,14 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::scan::{AffectedVnodes, CHUNK, FrameScanner, LaneIdentity, ScanItem};
-use crate::storage::log::segment::lane_dir;
-use crate::storage::store::Store;
-use crate::value::record::decode_key;
+use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::log::position::LogPosition;
+use crate::log::scan::{AffectedVnodes, CHUNK, FrameScanner, LaneIdentity, ScanItem};
+use crate::log::segment::lane_dir;
+use crate::store::Store;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_value::record::decode_key;
 
 use super::key_file::{KeyFile, key_file_name};
 use super::torn_tail::SegmentOutline;
@@ -41,7 +41,7 @@ const SAMPLE_SIZE: u64 = 64 << 10;
 pub(super) struct VnodeShare {
     pub(super) home: LaneIdentity,
     pub(super) index: u16,
-    pub(in crate::storage) count: u16,
+    pub(crate) count: u16,
 }
 
 impl VnodeShare {

@@ -12,18 +12,18 @@
 //! are: it appends a State frame with the current in-memory value, which makes all earlier frames
 //! of the key dead.
 
-use crate::base::wire::WireError;
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::storage::store::accounting::BlockStats;
-use crate::storage::store::block::{Block, Encoding};
-use crate::storage::store::cold_read::ColdRecord;
-use crate::storage::store::vnode_read::fits_frame;
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::entry::Entry;
-use crate::value::plain_string::PlainString;
-use crate::value::record::{self, Record, encode_entry, encode_entry_bytes, encode_plain};
-use crate::value::state_part::StatePart;
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use crate::store::accounting::BlockStats;
+use crate::store::block::{Block, Encoding};
+use crate::store::cold_read::ColdRecord;
+use crate::store::vnode_read::fits_frame;
+use crate::store::vnode_write::VnodeWrite;
+use kvorum_base::wire::WireError;
+use kvorum_value::entry::Entry;
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::{self, Record, encode_entry, encode_entry_bytes, encode_plain};
+use kvorum_value::state_part::StatePart;
 
 /// A frame about one key that may be live: a State or a Join.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +31,7 @@ pub struct KeyFrame<'a> {
     kind: FrameKind,
     position: LogPosition,
     hash: u64,
-    pub(in crate::storage) key: &'a [u8],
+    pub(crate) key: &'a [u8],
     payload: &'a [u8],
 }
 
@@ -145,7 +145,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Stores the entry that results from the frames from `base` on.
-    pub(in crate::storage) fn replay_entry(
+    pub(crate) fn replay_entry(
         &mut self,
         hash: u64,
         key: &[u8],
@@ -170,7 +170,7 @@ impl VnodeWrite<'_> {
 
     /// Reads a cold key's entry from disk under the lock. Only for use without concurrent clients,
     /// or on rare paths.
-    pub(in crate::storage) fn read_cold(&self, cold: &ColdRecord) -> Result<Entry, WireError> {
+    pub(crate) fn read_cold(&self, cold: &ColdRecord) -> Result<Entry, WireError> {
         const LOST: WireError = WireError::Malformed("position of a cold record");
         let log = self.journal.log().ok_or(LOST)?;
         let payload = log.read(self.journal.vnode, cold.position, cold.size).map_err(|_| LOST)?;
@@ -185,7 +185,7 @@ impl VnodeWrite<'_> {
 
     /// Applies the State frame at `position`, whose record is `plain` with an unread value of
     /// `stored_len` bytes. The key becomes cold. Nothing is appended.
-    pub fn replay_stub(
+    pub(crate) fn replay_stub(
         &mut self,
         position: LogPosition,
         key: &[u8],
@@ -225,7 +225,7 @@ impl VnodeWrite<'_> {
     /// Appends a State frame with the current value of a live frame's key, which makes that frame
     /// and all earlier ones dead. Returns `false`, having done nothing, if the value exceeds the
     /// maximum frame size.
-    pub fn relocate(&mut self, frame: &KeyFrame<'_>) -> bool {
+    pub(crate) fn relocate(&mut self, frame: &KeyFrame<'_>) -> bool {
         debug_assert!(
             self.is_live(frame) || self.is_live(&KeyFrame { kind: FrameKind::Join, ..*frame }),
             "only live frames are relocated"

@@ -20,10 +20,10 @@
 
 use std::ops::Range;
 
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::frame::HEADER_SIZE;
-use crate::storage::log::segment::{read_durable_mark, read_txn_mark};
-use crate::storage::node_state::LastShutdown;
+use crate::log::frame::FrameKind;
+use crate::log::frame::HEADER_SIZE;
+use crate::log::segment::{read_durable_mark, read_txn_mark};
+use crate::node_state::LastShutdown;
 
 /// What a scan of one segment found.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -47,7 +47,7 @@ pub(super) struct SegmentSurvey {
 impl SegmentSurvey {
     /// The survey of a segment without frames. Without a header, it also stands for a missing
     /// segment.
-    pub(in crate::storage) fn new(has_head: bool) -> SegmentSurvey {
+    pub(crate) fn new(has_head: bool) -> SegmentSurvey {
         let bad = if has_head { Vec::new() } else { vec![0] };
         SegmentSurvey { bad, ..SegmentSurvey::default() }
     }
@@ -117,7 +117,7 @@ pub(super) struct SegmentOutline {
     /// Its length.
     pub(super) len: u64,
     /// The length that it records for the previous segment.
-    pub(in crate::storage) previous_len: Option<u64>,
+    pub(crate) previous_len: Option<u64>,
 }
 
 impl SegmentOutline {
@@ -212,7 +212,7 @@ impl TailClassifier {
 
 #[cfg(test)]
 mod tests {
-    use crate::storage::log::segment::durable_mark;
+    use crate::log::segment::durable_mark;
 
     use super::*;
 
@@ -396,7 +396,7 @@ mod tests {
     #[test]
     fn partial_transaction_is_truncated_at_its_start() {
         let killed = LastShutdown { clean: false, machine_restarted: false };
-        let mark = crate::storage::log::segment::txn_mark;
+        let mark = crate::log::segment::txn_mark;
         let left = |len: u64, bad: Option<u64>| {
             let survey_segment = |_| {
                 let mut survey = SegmentSurvey::new(true);

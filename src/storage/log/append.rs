@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 
-use crate::base::id::VnodeId;
+use kvorum_base::id::VnodeId;
 
 use super::Log;
 use super::frame::FrameKind;
@@ -50,7 +50,7 @@ impl Log {
 
     /// The same for the frame that `write` encodes and returns the size of, if it is no new change:
     /// a copy of a live key, or a frame from a group's leader.
-    pub(in crate::storage) fn append_copy(
+    pub(crate) fn append_copy(
         &self,
         vnode: VnodeId,
         write: impl FnOnce(&mut BytesMut) -> usize,
@@ -65,18 +65,14 @@ impl Log {
 
     /// Appends a vnode's already encoded `frames`, which end at the offsets `ends`, taking the
     /// lane's lock once.
-    pub(in crate::storage) fn append_frames(&self, vnode: VnodeId, frames: &[u8], ends: &[usize]) {
+    pub(crate) fn append_frames(&self, vnode: VnodeId, frames: &[u8], ends: &[usize]) {
         let each = ends.iter().scan(0, |from, &to| Some(&frames[std::mem::replace(from, to)..to]));
         let end = self.lane_of(vnode).append_frames(each);
         self.appended[vnode.index()].store(end, Ordering::Release);
     }
 
     /// Writes a large State frame of `vnode` before its lock is taken: see [`PrewrittenFrame`].
-    pub(in crate::storage) fn prewrite(
-        &self,
-        vnode: VnodeId,
-        payload: &[u8],
-    ) -> Option<PrewrittenFrame> {
+    pub(crate) fn prewrite(&self, vnode: VnodeId, payload: &[u8]) -> Option<PrewrittenFrame> {
         // An entry needs the frame's bytes.
         if self.has_entries() {
             return None;
@@ -87,7 +83,7 @@ impl Log {
 
     /// Appends a prewritten frame followed by `frames`, atomically like [`Log::append_txn`].
     /// Returns the positions of the prewritten frame and of the first of `frames`.
-    pub(in crate::storage) fn append_prewritten(
+    pub(crate) fn append_prewritten(
         &self,
         vnodes: impl Iterator<Item = VnodeId> + Clone,
         prewritten: PrewrittenFrame,
@@ -104,7 +100,7 @@ impl Log {
 
     /// Appends `frames` atomically: a crash leaves all of them or none. Their vnodes share one
     /// lane, and the caller holds their locks. Returns the position of the first frame.
-    pub(in crate::storage) fn append_txn(
+    pub(crate) fn append_txn(
         &self,
         vnodes: impl Iterator<Item = VnodeId> + Clone,
         frames: &[u8],

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::VnodeId;
-use crate::base::wire::replace_prefix;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::VnodeId;
+use kvorum_base::unlikely;
+use kvorum_base::wire::replace_prefix;
 
 use super::frame::{self, FrameKind};
 use super::position::{LogPosition, pack_position};

@@ -10,7 +10,7 @@
 //!
 //! On a full disk, every lane that is at least a fifth dead is compacted, however small it is.
 //!
-//! A lane that is less than a quarter live is [rewritten](crate::storage::compaction::rewrite)
+//! A lane that is less than a quarter live is [rewritten](crate::compaction::rewrite)
 //! instead of scanned. Otherwise its oldest generation, a quarter of the lane, is rewritten if its
 //! live data is [small enough](LaneBytes::with_moved) to be on disk twice for a while. That second
 //! copy is counted in advance.
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 /// Default maximum segment size, in bytes. Larger segments bring no benefit.
 #[cfg(test)]
-pub const SEGMENT_SIZE_DEFAULT: u32 = 64 << 20;
+pub(crate) const SEGMENT_SIZE_DEFAULT: u32 = 64 << 20;
 
 /// Segment size of a small store, in bytes.
 const SEGMENT_SIZE_MIN: u32 = 4 << 20;
@@ -42,13 +42,13 @@ const LOG_SIZE_MIN: u64 = 64 << 20;
 const LANE_SIZE_MIN: u64 = 16 << 20;
 
 /// Compaction starts at this many dead bytes per 100 live ones, if there is room for them.
-pub const DEAD_PERCENT_DEFAULT: u64 = 100;
+pub(crate) const DEAD_PERCENT_DEFAULT: u64 = 100;
 
 /// With fewer dead bytes, compaction would move more than four bytes to free one.
 const DEAD_PERCENT_MIN: u64 = 25;
 
 /// Minimum compaction rate, in bytes per second.
-pub(in crate::storage) const RATE_MIN: u64 = 8 << 20;
+pub(crate) const RATE_MIN: u64 = 8 << 20;
 
 /// How many times [`RATE_MIN`] doubles up to the maximum rate of 2 GiB per second.
 const RATE_DOUBLINGS: f64 = 8.0;
@@ -58,14 +58,14 @@ const HALF_LIFE_SECONDS: f64 = 6.0;
 
 /// The smoothed live bytes that determine a lane's rate, given the value `before` from `elapsed`
 /// ago.
-pub fn smoothed_live_bytes(before: u64, live: u64, elapsed: Duration) -> u64 {
+pub(crate) fn smoothed_live_bytes(before: u64, live: u64, elapsed: Duration) -> u64 {
     let left = before as f64 * (-elapsed.as_secs_f64() / HALF_LIFE_SECONDS).exp2();
     live.max(left as u64)
 }
 
 /// The sizes of a lane, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct LaneBytes {
+pub(crate) struct LaneBytes {
     /// All segments including the active one, minus the scanned part of the oldest.
     pub all: u64,
     /// The size without dead frames.
@@ -88,43 +88,43 @@ impl LaneBytes {
     }
 
     /// By how much the lane exceeds the size at which compaction starts.
-    pub fn excess(&self) -> u64 {
+    pub(crate) fn excess(&self) -> u64 {
         self.all.saturating_sub(self.threshold())
     }
 
     /// Whether the oldest segment should be compacted. The threshold is lower while `running`
     /// (hysteresis), so that compaction does not restart with every write.
-    pub fn needs_compaction(&self, running: bool) -> bool {
+    pub(crate) fn needs_compaction(&self, running: bool) -> bool {
         let dead = if running { self.dead_max() * 4 / 5 } else { self.dead_max() };
         let enough = (self.live + dead).max(self.size_min);
         self.all > enough && self.all > self.active
     }
 
     /// Whether compaction is worthwhile on a full disk: it frees at least one byte per four moved.
-    pub fn has_reclaimable(&self) -> bool {
+    pub(crate) fn has_reclaimable(&self) -> bool {
         self.all / 5 * 4 > self.live && self.all > self.active
     }
 
     /// Whether so little is live that the whole lane should be rewritten. That moves at most a
     /// third of a byte per byte freed.
-    pub fn is_mostly_dead(&self) -> bool {
+    pub(crate) fn is_mostly_dead(&self) -> bool {
         self.all / 4 > self.live
     }
 
     /// Target size of a generation; `None` if the lane is too small to need generations.
-    pub fn generation_size(&self) -> Option<u64> {
+    pub(crate) fn generation_size(&self) -> Option<u64> {
         (self.live >= self.size_min / 4).then(|| self.threshold() / 4)
     }
 
     /// The sizes after `moved` bytes are appended and before any are freed; `None` if `moved` is
     /// too much. The current size does not matter: if compaction is behind, a scan would fall
     /// further behind.
-    pub fn with_moved(self, moved: u64) -> Option<LaneBytes> {
+    pub(crate) fn with_moved(self, moved: u64) -> Option<LaneBytes> {
         (moved <= self.threshold() / 8).then_some(LaneBytes { all: self.all + moved, ..self })
     }
 
     /// Compaction rate in bytes per second. It rises with the excess until it outpaces any writer.
-    pub fn rate(&self) -> u64 {
+    pub(crate) fn rate(&self) -> u64 {
         let excess = self.excess() as f64;
         let tolerance =
             (self.dead_max() / 5).max(self.size_min / 4).max(LIMITED_SEGMENT_SIZE_MIN) as f64;
@@ -134,13 +134,13 @@ impl LaneBytes {
 }
 
 /// The size up to which each of `lanes` lanes is not compacted.
-pub fn lane_size_min(lanes: usize) -> u64 {
+pub(crate) fn lane_size_min(lanes: usize) -> u64 {
     (LOG_SIZE_MIN / lanes.max(1) as u64).max(LANE_SIZE_MIN)
 }
 
 /// Target segment size in bytes for a lane with `live` bytes, at most `configured`. With few large
 /// segments, the preallocated and half-dead ones would be too large a share.
-pub fn segment_size(live: u64, configured: u32) -> u32 {
+pub(crate) fn segment_size(live: u64, configured: u32) -> u32 {
     let share = (live / SEGMENTS_PER_LIVE_SET).min(u64::from(u32::MAX)) as u32;
     // A power of two, so that it seldom changes.
     let rounded = share.checked_ilog2().map_or(0, |log| 1 << log);
@@ -150,7 +150,7 @@ pub fn segment_size(live: u64, configured: u32) -> u32 {
 /// The limits for a lane of a node that has `share` bytes of `maxdisk` per lane: on its
 /// [uncompacted size](lane_size_min), and on its segment size. Compacted lanes take up to three
 /// quarters of `maxdisk`, and these must fit in the rest.
-pub fn limits_within(share: u64) -> (u64, u32) {
+pub(crate) fn limits_within(share: u64) -> (u64, u32) {
     (share / 8, (share / 32).clamp(LIMITED_SEGMENT_SIZE_MIN, u32::MAX.into()) as u32)
 }
 
@@ -158,7 +158,7 @@ pub fn limits_within(share: u64) -> (u64, u32) {
 ///
 /// Eviction and admission keep the keys within a third of it, but neither can remove tombstones, or
 /// refuse what peers replicate.
-pub fn dead_percent_within(room: u64, live: u64) -> u64 {
+pub(crate) fn dead_percent_within(room: u64, live: u64) -> u64 {
     let dead = (room / 3 * 2).saturating_sub(live);
     (dead.saturating_mul(100) / live.max(1)).clamp(DEAD_PERCENT_MIN, DEAD_PERCENT_DEFAULT)
 }

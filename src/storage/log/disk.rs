@@ -18,6 +18,8 @@ use std::sync::Arc;
 
 use rustix::fs::statvfs;
 
+use kvorum_runtime::if_simulated;
+
 use super::file_calls;
 use super::timed_disk::TimedDisk;
 
@@ -77,13 +79,13 @@ pub struct DiskSpace {
 }
 
 /// The file system of the machine that this process runs on.
-pub(crate) fn local_disk() -> Arc<dyn Disk> {
+pub fn local_disk() -> Arc<dyn Disk> {
     if_simulated!(Arc::new(TimedDisk(super::tests::sim_disk::SimDisk::of_current_machine())));
     Arc::new(TimedDisk(RealDisk))
 }
 
 /// `None` in place of the error that a file or directory does not exist.
-pub(crate) fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+pub fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     match outcome {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         outcome => outcome.map(Some),
@@ -91,6 +93,7 @@ pub(crate) fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// An open file.
+#[allow(clippy::len_without_is_empty, reason = "no caller needs it")]
 pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// Writes all of `bytes`. An error may leave any part of them written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
@@ -113,7 +116,7 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
 }
 
 /// Removes a file; succeeds if it does not exist.
-pub(in crate::storage) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if_exists(disk.remove(path)).map(drop)
 }
 
@@ -142,7 +145,7 @@ fn with_path(path: &Path, error: io::Error) -> io::Error {
 
 /// Copies up to `len` bytes from `read` to a new file. The data is durable on return, the directory
 /// entry is not.
-pub(in crate::storage) fn copy(
+pub(crate) fn copy(
     disk: &dyn Disk,
     mut read: impl FnMut(u64, &mut [u8]) -> io::Result<usize>,
     to: &Path,
@@ -165,7 +168,7 @@ pub(in crate::storage) fn copy(
 }
 
 /// Whether an error means that the disk or the quota is full.
-pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -174,7 +177,7 @@ pub(crate) fn is_disk_full(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// The directory cannot be read, or a file cannot be opened.
-pub(in crate::storage) fn trim_all(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+pub(crate) fn trim_all(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     for path in if_exists(disk.list(dir))?.into_iter().flatten().map(|name| dir.join(name)) {
         match disk.open(&path) {
             Ok(file) => file.set_len(file.len()?)?,

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::base::id::VnodeId;
-use crate::base::wire::WireWrite;
-use crate::runtime::thread;
+use kvorum_base::id::VnodeId;
+use kvorum_base::wire::WireWrite;
+use kvorum_runtime::thread;
 
 use super::buffer::LaneBuffer;
 use super::disk::DiskFile;
@@ -62,7 +62,7 @@ impl Log {
     }
 
     /// Whether this is the log of a group.
-    pub(in crate::storage) fn has_entries(&self) -> bool {
+    pub(crate) fn has_entries(&self) -> bool {
         self.only_lane().buffer.lock().open_entry.is_some()
     }
 
@@ -133,7 +133,7 @@ impl Log {
         self.stable.store(position, Ordering::Release);
     }
 
-    pub(in crate::storage) fn stable_position(&self) -> u64 {
+    pub(crate) fn stable_position(&self) -> u64 {
         self.stable.load(Ordering::Acquire)
     }
 
@@ -144,7 +144,7 @@ impl Log {
 
     /// Blocks until `segment` is not retained, and nothing before `copies_end` can be truncated.
     /// Returns `false` if it `is_stopped` first.
-    pub(in crate::storage) fn wait_until_removable(
+    pub(crate) fn wait_until_removable(
         &self,
         segment: u32,
         copies_end: u64,

@@ -17,22 +17,22 @@
 //!         4 GcWatermark  payload: the vnode's GC watermark (see `causality::watermark`)
 //! ```
 //!
-//! State and Join payloads are records ([`crate::value::record`]). Integers are little-endian.
+//! State and Join payloads are records ([`kvorum_value::record`]). Integers are little-endian.
 //! Because a State supersedes earlier frames, a vnode's frames must be read in write order.
 
-use crate::base::id::VnodeId;
-use crate::base::limits::{PEER_FRAME_SIZE_MAX, RECORD_SIZE_MAX, VNODES_MAX};
-use crate::base::wire::WireWrite;
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::{PEER_FRAME_SIZE_MAX, RECORD_SIZE_MAX, VNODES_MAX};
+use kvorum_base::threshold::Threshold;
+use kvorum_base::wire::WireWrite;
 
 /// Bytes before the payload.
 pub const HEADER_SIZE: usize = 12;
 
 /// Maximum payload size: anything that fits a peer frame fits the log.
-pub const PAYLOAD_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX;
+pub(crate) const PAYLOAD_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX;
 
 /// Maximum estimated size of a logged record. Tests use a smaller limit so that they can reach it.
-pub(in crate::storage) const STATE_SIZE_MAX: usize =
-    if cfg!(test) { 8 << 20 } else { RECORD_SIZE_MAX };
+pub(crate) const STATE_SIZE_MAX: Threshold = Threshold { product: RECORD_SIZE_MAX, tests: 8 << 20 };
 
 const KIND_SHIFT: u32 = 12;
 const CHECKED_SIZE: usize = 6;

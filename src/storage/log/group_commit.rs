@@ -15,8 +15,8 @@
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-use crate::metrics::thread_slot::thread_slot;
-use crate::runtime::lock::Mutex;
+use kvorum_metrics::thread_slot::thread_slot;
+use kvorum_runtime::lock::Mutex;
 
 /// Groups per log. Additional threads share groups.
 const GROUPS: usize = 16;

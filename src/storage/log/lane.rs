@@ -26,11 +26,12 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::base::id::VnodeId;
-use crate::base::time::Hlc;
-use crate::runtime::lock::{Condvar, Mutex, RwLock};
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::Hlc;
+use kvorum_runtime::lock::{Condvar, Mutex, RwLock};
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
+use kvorum_runtime::{error, warn};
 
 use super::buffer::{BufferedRun, LaneBuffer};
 use super::compaction_policy;
@@ -53,7 +54,7 @@ const POSITION_MAX: u64 = u64::MAX;
 
 /// A failure condition of a lane, which lasts until the operation succeeds again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::storage) enum LogFault {
+pub(crate) enum LogFault {
     /// Space for the next segment could not be reserved.
     Space,
     /// A write failed.
@@ -78,7 +79,7 @@ type CeilingSource = Box<dyn Fn() -> Hlc + Send + Sync>;
 pub(super) struct LaneContext {
     pub(super) disk: Arc<dyn Disk>,
     /// Template for segment headers.
-    pub(in crate::storage) head: SegmentHeader,
+    pub(crate) head: SegmentHeader,
     pub(super) segment_size: u32,
     /// Interval between fsyncs with `everysec`, and between retries after an error.
     pub(super) tick: Duration,
@@ -99,7 +100,7 @@ impl std::fmt::Debug for LaneContext {
 }
 
 impl LaneContext {
-    pub(in crate::storage) fn new(
+    pub(crate) fn new(
         disk: Arc<dyn Disk>,
         head: SegmentHeader,
         segment_size: u32,
@@ -149,11 +150,11 @@ impl LaneContext {
         drop(faults);
         match (before, why) {
             (None, Some(why)) => {
-                tracing::error!(lane, ?trouble, "WAL is not writable: {why}");
+                error!(lane, ?trouble, "WAL is not writable: {why}");
                 // It retries on a timer only if it has seen the fault.
                 self.wake_maintenance();
             }
-            (Some(_), None) => tracing::warn!(lane, ?trouble, "WAL error cleared"),
+            (Some(_), None) => warn!(lane, ?trouble, "WAL error cleared"),
             _ => {}
         }
     }
@@ -240,7 +241,7 @@ struct NextSegment {
 #[derive(Debug)]
 pub(super) struct Lane {
     pub(super) number: u16,
-    pub(in crate::storage) dir: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(super) sync_watermark: SyncWatermark,
     pub(super) files: RwLock<BTreeMap<u32, OpenSegment>>,
     /// The directory has an entry that is not durable yet.
@@ -260,11 +261,7 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    pub(in crate::storage) fn new(
-        number: u16,
-        log: &Path,
-        files: BTreeMap<u32, OpenSegment>,
-    ) -> Lane {
+    pub(crate) fn new(number: u16, log: &Path, files: BTreeMap<u32, OpenSegment>) -> Lane {
         Lane {
             number,
             dir: log.join(segment::lane_dir(number)),
@@ -321,7 +318,7 @@ impl Lane {
     }
 
     /// Sets the segment size, starting with the next segment that is not yet preallocated.
-    pub(in crate::storage) fn set_segment_size(&self, bytes: u32) {
+    pub(crate) fn set_segment_size(&self, bytes: u32) {
         self.wanted_size.store(bytes, Ordering::Release);
     }
 
@@ -334,7 +331,7 @@ impl Lane {
     }
 
     /// Appends a frame. Returns its position and its packed end position.
-    pub(in crate::storage) fn append(
+    pub(crate) fn append(
         &self,
         kind: FrameKind,
         vnode: VnodeId,
@@ -420,7 +417,7 @@ impl Lane {
 
     /// Waits until at most `pending_max` appended bytes are unwritten, writing them itself if
     /// possible. Returns `false` if the lane was closed meanwhile.
-    pub(in crate::storage) fn drain(&self, context: &LaneContext, pending_max: u64) -> bool {
+    pub(crate) fn drain(&self, context: &LaneContext, pending_max: u64) -> bool {
         while self.bytes_pending() > pending_max {
             if self.write_out(context, self.appended(), false).is_err() {
                 if self.writer.lock().closed || context.stopping.load(Ordering::Acquire) {
@@ -508,7 +505,7 @@ impl Lane {
     /// # Errors
     /// The reason why the write failed; it will be retried. After an error, only callers that pass
     /// `retry` attempt a write.
-    pub(in crate::storage) fn write_out(
+    pub(crate) fn write_out(
         &self,
         context: &LaneContext,
         upto: u64,

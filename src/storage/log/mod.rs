@@ -13,12 +13,12 @@
 
 mod append;
 mod buffer;
-pub mod compaction_policy;
+pub(crate) mod compaction_policy;
 pub mod disk;
 pub mod entries;
 mod file_calls;
 pub mod frame;
-pub(crate) mod group_commit;
+pub mod group_commit;
 pub(super) mod lane;
 pub mod position;
 pub mod prewrite;
@@ -26,12 +26,12 @@ pub mod scan;
 pub mod segment;
 mod segments;
 mod sync_watermark;
-pub mod syncer;
+pub(crate) mod syncer;
 pub mod tail;
-pub(crate) mod timed_disk;
+pub mod timed_disk;
 
-#[cfg(test)]
-pub(crate) mod tests;
+#[cfg(any(test, feature = "simulation"))]
+pub mod tests;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -41,12 +41,13 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::VnodeId;
-use crate::base::time::Hlc;
-use crate::ring::slot::vnode_capacity;
-use crate::runtime::lock::{Mutex, RwLock};
-use crate::runtime::thread::Thread;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::Hlc;
+use kvorum_base::unlikely;
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::thread::Thread;
 
 use disk::{Disk, copy, remove_if_exists};
 use frame::{HEADER_SIZE, WalFrameHeader};
@@ -294,7 +295,7 @@ impl Log {
     }
 
     /// Whether the frame at `position` can be read from its file.
-    pub fn is_written(&self, vnode: VnodeId, position: LogPosition) -> bool {
+    pub(crate) fn is_written(&self, vnode: VnodeId, position: LogPosition) -> bool {
         let lane = self.lane_of(vnode);
         // Before the first write since startup, only earlier segments have frames.
         let written = lane.written();
@@ -412,7 +413,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Log::read`].
-    pub fn read_pinned(&self, frame: &PinnedFrame) -> io::Result<Vec<u8>> {
+    pub(crate) fn read_pinned(&self, frame: &PinnedFrame) -> io::Result<Vec<u8>> {
         let PinnedFrame { vnode, position, size, ref file } = *frame;
         if let Err(why) = self.write_before_read(vnode, position) {
             match self.lane_of(vnode).unwritten_frame(position) {
@@ -434,7 +435,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Log::read`].
-    pub fn read_if_cached(
+    pub(crate) fn read_if_cached(
         &self,
         vnode: VnodeId,
         position: LogPosition,
@@ -460,7 +461,7 @@ impl Log {
     }
 
     /// Raises the upper bound on the timestamps of all dots issued or seen to at least `hlc`.
-    pub fn raise_ceiling(&self, hlc: Hlc) {
+    pub(crate) fn raise_ceiling(&self, hlc: Hlc) {
         self.core.context.raise_ceiling(hlc);
     }
 
@@ -515,7 +516,7 @@ impl Log {
 
     /// Bytes of preallocated space left in a lane.
     #[cfg(test)]
-    pub fn reserved_space(&self, lane: usize) -> u64 {
+    pub(crate) fn reserved_space(&self, lane: usize) -> u64 {
         self.core.lanes[lane].reserved_space()
     }
 

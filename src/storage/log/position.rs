@@ -10,11 +10,11 @@ pub struct LogPosition {
 }
 
 /// Packs a segment number and an offset into one number.
-pub(crate) const fn pack_position(segment: u32, offset: u32) -> u64 {
+pub const fn pack_position(segment: u32, offset: u32) -> u64 {
     (segment as u64) << 32 | offset as u64
 }
 
 /// Unpacks a packed position.
-pub(in crate::storage) const fn unpack_position(position: u64) -> LogPosition {
+pub(crate) const fn unpack_position(position: u64) -> LogPosition {
     LogPosition { segment: (position >> 32) as u32, offset: position as u32 }
 }

@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::base::id::VnodeId;
+use kvorum_base::id::VnodeId;
+use kvorum_base::threshold::Threshold;
+use kvorum_runtime::if_simulated;
 
 use super::disk::{Disk, DiskFile};
 use super::frame::{self, FrameKind, HEADER_SIZE};
@@ -26,25 +28,20 @@ pub(super) const OFFSET: u32 = (SEGMENT_HEADER_SIZE + 2 * (HEADER_SIZE + MARK_SI
 
 /// Space to reserve after a frame of `len` bytes, for later frames, including concurrent changes to
 /// its key.
-const fn trailing_reserve(len: u32) -> u32 {
-    let part = len / 16;
-    match cfg!(test) {
-        true => 0,
-        false if part < 256 << 10 => 256 << 10,
-        false => part,
-    }
+fn trailing_reserve(len: u32) -> u32 {
+    Threshold { product: (len / 16).max(256 << 10), tests: 0 }.get()
 }
 
 /// For a shorter payload, copying is faster than creating a file. Unit tests prewrite small ones,
 /// but a simulated node would then reserve a segment for almost every value.
-pub(in crate::storage) fn size_min() -> usize {
+pub(crate) fn size_min() -> usize {
     const SIZE_MIN: usize = 1 << 20;
     if_simulated!(SIZE_MIN);
-    if cfg!(test) { 200 } else { SIZE_MIN }
+    Threshold { product: SIZE_MIN, tests: 200 }.get()
 }
 
 /// A longer payload is prewritten to save the memory of its copies, even under the locks.
-pub(in crate::storage) fn uncopied_size_min() -> usize {
+pub(crate) fn uncopied_size_min() -> usize {
     16 * size_min()
 }
 
@@ -108,7 +105,7 @@ impl PrewrittenFrame {
     }
 
     /// The frame's size in bytes.
-    pub(in crate::storage) fn len(&self) -> u32 {
+    pub(crate) fn len(&self) -> u32 {
         self.len
     }
 
@@ -118,7 +115,7 @@ impl PrewrittenFrame {
     }
 
     /// Whether it was written from this very slice (same address and length).
-    pub(in crate::storage) fn is_copy_of(&self, payload: &[u8]) -> bool {
+    pub(crate) fn is_copy_of(&self, payload: &[u8]) -> bool {
         self.source == address_of(payload)
     }
 

@@ -22,8 +22,8 @@
 use std::io;
 use std::ops::Range;
 
-use crate::base::id::VnodeId;
-use crate::ring::slot::vnode_capacity;
+use kvorum_base::id::VnodeId;
+use kvorum_ring::slot::vnode_capacity;
 
 use super::LogLayout;
 use super::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
@@ -33,7 +33,7 @@ use super::segment::{
 };
 
 /// Bytes per read.
-pub(in crate::storage) const CHUNK: usize = 1 << 20;
+pub(crate) const CHUNK: usize = 1 << 20;
 
 /// How many times a segment's length may be checksummed in search of a valid frame. Clients control
 /// values, which may be full of valid-looking headers.
@@ -52,7 +52,7 @@ pub enum AffectedVnodes {
 
 impl AffectedVnodes {
     /// Lists them, for a range in this lane.
-    pub(in crate::storage) fn in_lane(self, layout: LogLayout, lane: u16) -> Vec<VnodeId> {
+    pub(crate) fn in_lane(self, layout: LogLayout, lane: u16) -> Vec<VnodeId> {
         match self {
             AffectedVnodes::Nothing => Vec::new(),
             AffectedVnodes::Vnode(vnode) => vec![vnode],
@@ -66,7 +66,7 @@ impl AffectedVnodes {
 
 /// The next item in a segment.
 #[derive(PartialEq, Eq, Debug)]
-pub(in crate::storage) enum ScanItem<'a> {
+pub(crate) enum ScanItem<'a> {
     /// An intact frame that passed the filter.
     Frame { offset: u32, header: WalFrameHeader, payload: &'a [u8] },
     /// Bytes that are not a frame, or a frame with a corrupt payload.
@@ -84,9 +84,9 @@ enum ScanStep {
 
 /// A lane and its log's layout, which determine the vnodes that a segment may contain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::storage) struct LaneIdentity {
-    pub(in crate::storage) layout: LogLayout,
-    pub(in crate::storage) lane: u16,
+pub(crate) struct LaneIdentity {
+    pub(crate) layout: LogLayout,
+    pub(crate) lane: u16,
 }
 
 impl LaneIdentity {
@@ -102,15 +102,15 @@ impl LaneIdentity {
 }
 
 /// The header and the first mark of a segment.
-pub(in crate::storage) struct SegmentPrefix {
-    pub(in crate::storage) head: Result<SegmentHeader, SegmentHeaderError>,
+pub(crate) struct SegmentPrefix {
+    pub(crate) head: Result<SegmentHeader, SegmentHeaderError>,
     /// The length of the previous segment.
-    pub(in crate::storage) previous_len: Option<u64>,
+    pub(crate) previous_len: Option<u64>,
 }
 
 impl SegmentPrefix {
     /// Reads the prefix of a segment through `read`.
-    pub(in crate::storage) fn read(
+    pub(crate) fn read(
         mut read: impl FnMut(u64, &mut [u8]) -> io::Result<usize>,
     ) -> io::Result<SegmentPrefix> {
         let mut bytes = [0; SEGMENT_HEADER_SIZE + HEADER_SIZE + MARK_SIZE];
@@ -123,7 +123,7 @@ impl SegmentPrefix {
 }
 
 /// Whether a segment of `len` bytes, accessed through `read`, ends with the marker of a closed log.
-pub(in crate::storage) fn was_closed(
+pub(crate) fn was_closed(
     len: u64,
     mut read: impl FnMut(u64, &mut [u8]) -> io::Result<usize>,
 ) -> io::Result<bool> {
@@ -136,7 +136,7 @@ pub(in crate::storage) fn was_closed(
 }
 
 /// Scans the frames of one segment, accessed through `read`.
-pub(in crate::storage) struct FrameScanner<R> {
+pub(crate) struct FrameScanner<R> {
     read: R,
     lane: LaneIdentity,
     /// Offset at which the next frame must start.
@@ -157,7 +157,7 @@ pub(in crate::storage) struct FrameScanner<R> {
 impl<R: FnMut(u64, &mut [u8]) -> io::Result<usize>> FrameScanner<R> {
     /// Creates a scanner for a segment of `len` bytes. `read` fills a buffer from an offset and
     /// returns the number of bytes read.
-    pub(in crate::storage) fn new(lane: LaneIdentity, len: u64, read: R) -> FrameScanner<R> {
+    pub(crate) fn new(lane: LaneIdentity, len: u64, read: R) -> FrameScanner<R> {
         let resync_budget = len.saturating_mul(RESYNC_BUDGET_FACTOR);
         let at = len.min(SEGMENT_HEADER_SIZE as u64);
         let buffer = Vec::new();
@@ -175,18 +175,18 @@ impl<R: FnMut(u64, &mut [u8]) -> io::Result<usize>> FrameScanner<R> {
     }
 
     /// Skips to `offset`, at which a frame starts.
-    pub(in crate::storage) fn starting_at(self, offset: u64) -> FrameScanner<R> {
+    pub(crate) fn starting_at(self, offset: u64) -> FrameScanner<R> {
         FrameScanner { at: offset.clamp(self.at, self.end), ..self }
     }
 
     /// The offset up to which the segment has been scanned.
-    pub(in crate::storage) fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.at
     }
 
     /// The next `wanted` frame or corrupt range. The payloads of unwanted frames are neither read
     /// nor verified.
-    pub(in crate::storage) fn next(
+    pub(crate) fn next(
         &mut self,
         wanted: impl Fn(&WalFrameHeader) -> bool,
     ) -> io::Result<ScanItem<'_>> {
@@ -196,7 +196,7 @@ impl<R: FnMut(u64, &mut [u8]) -> io::Result<usize>> FrameScanner<R> {
 
     /// Like [`next`](Self::next), but only from buffered bytes, so that earlier payloads stay
     /// valid. `None` if the caller has to call that instead.
-    pub(in crate::storage) fn next_buffered(
+    pub(crate) fn next_buffered(
         &mut self,
         wanted: impl Fn(&WalFrameHeader) -> bool,
     ) -> Option<ScanItem<'_>> {
@@ -216,7 +216,7 @@ impl<R: FnMut(u64, &mut [u8]) -> io::Result<usize>> FrameScanner<R> {
     }
 
     /// The payload of a frame returned since the buffer was last refilled.
-    pub(in crate::storage) fn payload(&self, offset: u32, len: usize) -> &[u8] {
+    pub(crate) fn payload(&self, offset: u32, len: usize) -> &[u8] {
         self.bytes(u64::from(offset) + HEADER_SIZE as u64, len)
     }
 
@@ -360,7 +360,7 @@ fn find_candidate(bytes: &[u8], left: u64) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use crate::storage::log::frame;
+    use crate::log::frame;
 
     use super::*;
     use bytes::BytesMut;

@@ -26,11 +26,11 @@
 //!
 //! Integers are little-endian.
 
-use crate::base::time::Hlc;
-use crate::base::wire::{Cursor, WireWrite};
+use kvorum_base::time::Hlc;
+use kvorum_base::wire::{Cursor, WireWrite};
 
 /// Bytes before the first frame.
-pub const SEGMENT_HEADER_SIZE: usize = 40;
+pub(crate) const SEGMENT_HEADER_SIZE: usize = 40;
 
 /// The segment format version that this program writes. It also reads all earlier ones. The frame
 /// kinds are listed in `frame`.
@@ -121,7 +121,7 @@ impl SegmentHeader {
             Ok((format, head))
         };
         let (format, head) =
-            read().map_err(|_: crate::base::wire::WireError| SegmentHeaderError::Corrupt)?;
+            read().map_err(|_: kvorum_base::wire::WireError| SegmentHeaderError::Corrupt)?;
         if (1..=FORMAT).contains(&format) {
             Ok(head)
         } else {
@@ -141,12 +141,12 @@ pub fn segment_name(number: u32) -> String {
 }
 
 /// Parses the segment number from a file name.
-pub fn segment_number(name: &str) -> Option<u32> {
+pub(crate) fn segment_number(name: &str) -> Option<u32> {
     name.strip_suffix(".seg").filter(|digits| digits.len() == 10)?.parse().ok()
 }
 
 /// The temporary name of a file that is renamed to `name` when complete.
-pub(in crate::storage) fn temp_name(name: &str) -> String {
+pub(crate) fn temp_name(name: &str) -> String {
     format!("{name}.new")
 }
 
@@ -156,31 +156,31 @@ pub(super) fn is_temp(name: &str) -> bool {
 }
 
 /// Bytes of a Mark's payload.
-pub const MARK_SIZE: usize = 9;
+pub(crate) const MARK_SIZE: usize = 9;
 
 const DURABLE: u8 = 1;
 const LENGTH: u8 = 2;
 const END: u8 = 3;
 const TXN: u8 = 4;
-pub(in crate::storage) const SEAL: u8 = 5;
+pub(crate) const SEAL: u8 = 5;
 
 /// The payload of a Mark: all earlier segments are durable, and this one below offset `durable`.
-pub fn durable_mark(durable: u64) -> [u8; MARK_SIZE] {
+pub(crate) fn durable_mark(durable: u64) -> [u8; MARK_SIZE] {
     encode_mark(DURABLE, durable)
 }
 
 /// The payload of a Mark: the previous segment has `len` bytes.
-pub fn length_mark(len: u64) -> [u8; MARK_SIZE] {
+pub(crate) fn length_mark(len: u64) -> [u8; MARK_SIZE] {
     encode_mark(LENGTH, len)
 }
 
 /// The payload of a Mark: the log was closed, and nothing follows.
-pub fn end_mark() -> [u8; MARK_SIZE] {
+pub(crate) fn end_mark() -> [u8; MARK_SIZE] {
     encode_mark(END, 0)
 }
 
 /// The payload of a Mark: the next `len` bytes are one transaction.
-pub(in crate::storage) fn txn_mark(len: u64) -> [u8; MARK_SIZE] {
+pub(crate) fn txn_mark(len: u64) -> [u8; MARK_SIZE] {
     encode_mark(TXN, len)
 }
 
@@ -192,22 +192,22 @@ fn encode_mark(tag: u8, number: u64) -> [u8; MARK_SIZE] {
 }
 
 /// The offset in a durability mark; `None` for any other mark.
-pub fn read_durable_mark(payload: &[u8]) -> Option<u64> {
+pub(crate) fn read_durable_mark(payload: &[u8]) -> Option<u64> {
     decode_mark(DURABLE, payload)
 }
 
 /// The previous segment's length in a length mark; `None` for any other mark.
-pub fn read_length_mark(payload: &[u8]) -> Option<u64> {
+pub(crate) fn read_length_mark(payload: &[u8]) -> Option<u64> {
     decode_mark(LENGTH, payload)
 }
 
 /// Whether a Mark says that the log was closed.
-pub fn is_end_mark(payload: &[u8]) -> bool {
+pub(crate) fn is_end_mark(payload: &[u8]) -> bool {
     decode_mark(END, payload).is_some()
 }
 
 /// The byte count in a transaction mark; `None` for any other mark.
-pub fn read_txn_mark(payload: &[u8]) -> Option<u64> {
+pub(crate) fn read_txn_mark(payload: &[u8]) -> Option<u64> {
     decode_mark(TXN, payload)
 }
 

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::runtime::lock::{Condvar, Mutex};
-use crate::runtime::time::Instant;
+use kvorum_runtime::lock::{Condvar, Mutex};
+use kvorum_runtime::time::Instant;
 
 /// Why a wait for durability failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

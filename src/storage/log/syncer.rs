@@ -14,9 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::runtime::lock::RwLock;
-use crate::runtime::thread::{self, Thread};
-use crate::runtime::time::Instant;
+use kvorum_runtime::lock::RwLock;
+use kvorum_runtime::thread::{self, Thread};
+use kvorum_runtime::time::Instant;
+use kvorum_runtime::{error, warn};
 
 use super::disk::reason;
 use super::lane::{Lane, LaneContext, LogFault, OpenSegment, SegmentStage};
@@ -196,7 +197,7 @@ impl LaneSyncer<'_> {
     fn sync_and_seal(&mut self, number: u32, segment: &OpenSegment) -> io::Result<()> {
         let is_rolled = segment.stage == SegmentStage::Rolled;
         if is_rolled && let Err(error) = segment.file.set_len(segment.len) {
-            tracing::warn!(lane = self.lane.number, number, "cannot trim a segment: {error}");
+            warn!(lane = self.lane.number, number, "cannot trim a segment: {error}");
         }
         if !segment.sync_failed {
             self.sync(segment)?;
@@ -269,7 +270,7 @@ impl LaneSyncer<'_> {
         };
         let from = unpack_position(lane.sync_watermark.durable());
         let lost = LostRange { lane: usize::from(lane.number), from, upto: unpack_position(end) };
-        tracing::error!(
+        error!(
             ?lost,
             "WAL fsync failed; this range may not survive a power loss, appending it again"
         );

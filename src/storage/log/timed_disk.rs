@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::membership::disk_stall::DiskSample;
+use kvorum_membership::disk_stall::DiskSample;
+use kvorum_runtime::if_simulated;
 
 use super::disk::{Disk, DiskFile, DiskSpace, FileMode};
 
@@ -25,7 +26,7 @@ const SYNC: u64 = 2;
 
 /// The running disk calls of a process.
 #[derive(Debug)]
-pub(crate) struct DiskCalls {
+pub struct DiskCalls {
     /// The observer's time, shifted by `KIND_BITS`.
     clock: AtomicU64,
     slots: [AtomicU64; SLOTS],
@@ -36,15 +37,16 @@ impl DiskCalls {
         DiskCalls { clock: AtomicU64::new(0), slots: [const { AtomicU64::new(FREE) }; SLOTS] }
     }
 
+    /// The calls of this process.
     #[inline]
-    pub(crate) fn of_process() -> &'static DiskCalls {
+    pub fn of_process() -> &'static DiskCalls {
         static CALLS: DiskCalls = DiskCalls::new();
-        if_simulated!(tests::calls_of_simulated_process());
+        if_simulated!(calls_of_simulated_process());
         &CALLS
     }
 
     /// Advances the clock, and returns the ages of the oldest calls.
-    pub(crate) fn sample(&self, elapsed_ms: u64) -> DiskSample {
+    pub fn sample(&self, elapsed_ms: u64) -> DiskSample {
         let now_ms = self.clock.fetch_add(elapsed_ms << KIND_BITS, Relaxed) >> KIND_BITS;
         let mut sample = DiskSample::default();
         for call in self.slots.iter().map(|slot| slot.load(Relaxed)).filter(|call| *call != FREE) {
@@ -191,22 +193,23 @@ impl DiskFile for TimedFile {
     }
 }
 
-#[cfg(test)]
-mod tests {
+#[cfg(any(test, feature = "simulation"))]
+fn calls_of_simulated_process() -> &'static DiskCalls {
     use std::cell::RefCell;
     use std::collections::BTreeMap;
 
-    use crate::runtime::simulator::{ProcessId, current_process};
+    use kvorum_runtime::simulator::{ProcessId, current_process};
 
-    use super::*;
-
-    pub(super) fn calls_of_simulated_process() -> &'static DiskCalls {
-        thread_local! {
-            static ALL: RefCell<BTreeMap<ProcessId, &'static DiskCalls>> = RefCell::default();
-        }
-        let new = || &*Box::leak(Box::new(DiskCalls::new()));
-        ALL.with_borrow_mut(|all| *all.entry(current_process()).or_insert_with(new))
+    thread_local! {
+        static ALL: RefCell<BTreeMap<ProcessId, &'static DiskCalls>> = RefCell::default();
     }
+    let new = || &*Box::leak(Box::new(DiskCalls::new()));
+    ALL.with_borrow_mut(|all| *all.entry(current_process()).or_insert_with(new))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
 
     #[test]
     fn sample_has_the_oldest_running_call_of_each_kind() {

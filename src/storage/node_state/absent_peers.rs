@@ -1,5 +1,5 @@
 //! Peers that the data directory records as absent: two optional lines of the file `life`
-//! ([`crate::storage::node_state`]).
+//! ([`crate::node_state`]).
 //!
 //! ```text
 //! apart 2 5       unreachable since before the last WAL sync (see anti_entropy/recovery.rs)
@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::NodeState;
 
@@ -103,10 +103,10 @@ impl NodeState {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::hash::HashSeed;
-    use crate::membership::incarnation::Incarnation;
-    use crate::storage::log::LogLayout;
-    use crate::storage::node_state::cluster_identity::ClusterIdentity;
+    use crate::log::LogLayout;
+    use crate::node_state::cluster_identity::ClusterIdentity;
+    use kvorum_base::hash::HashSeed;
+    use kvorum_membership::incarnation::Incarnation;
 
     use super::*;
 

@@ -12,7 +12,7 @@
 //!   the directory   created   records both   records both   new     rejects
 //! ```
 
-use crate::base::hash::HashSeed;
+use kvorum_base::hash::HashSeed;
 
 /// The cluster id and hash seed derived from a cluster's name and one of its secrets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,7 +57,7 @@ impl RotatedIdentity {
 
     /// The record for a directory that was created for the cluster `created_for`; `None` if it
     /// needs none.
-    pub fn to_record(
+    pub(crate) fn to_record(
         created_for: u64,
         seed: HashSeed,
         identities: &[ClusterIdentity],

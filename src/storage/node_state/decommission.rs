@@ -8,9 +8,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::ring::topology::{MigrationStage, Topology};
-use crate::storage::log::disk::{if_exists, local_disk};
+use crate::log::disk::{if_exists, local_disk};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_ring::topology::{MigrationStage, Topology};
 
 use super::user_files::UserFile;
 use super::{
@@ -103,9 +103,9 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::ring::contract::Contract;
-    use crate::ring::keyspaces::Keyspaces;
-    use crate::ring::member::Member;
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::keyspaces::Keyspaces;
+    use kvorum_ring::member::Member;
 
     #[test]
     fn rejoined_node_is_not_decommissioned() {

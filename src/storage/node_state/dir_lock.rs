@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
-use crate::storage::log::disk::{FileMode, local_disk};
+use crate::log::disk::{FileMode, local_disk};
+use kvorum_runtime::if_simulated;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
 
 use super::with_path;
 
@@ -41,7 +42,7 @@ fn stamp_of(file: &File) -> io::Result<String> {
 
 pub(super) fn lock(dir: &Path) -> io::Result<DirLock> {
     if_simulated!({
-        let stamp = crate::runtime::simulator::machine().dir_stamp.get().to_string();
+        let stamp = kvorum_runtime::simulator::machine().dir_stamp.get().to_string();
         Ok(DirLock { _file: None, previous_stamp: stamp.clone(), stamp })
     });
     let path = dir.join(LOCK);

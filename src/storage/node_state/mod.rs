@@ -1,5 +1,5 @@
 //! Persistent node state in the data directory, above all the node's
-//! [incarnation](crate::membership::incarnation).
+//! [incarnation](kvorum_membership::incarnation).
 //!
 //! Invariant: a start inherits an actor only from a clean shutdown of the same files, and is synced
 //! to disk before it writes. So only snapshots of one file system can inherit the same actor.
@@ -13,18 +13,18 @@
 //! - `users` and `users-source` ([`user_files`]): present once there are ACL users.
 //! - `lock`: locked by the running process, and contains its process id.
 
-pub(crate) mod absent_peers;
-pub(crate) mod cluster_identity;
-pub(crate) mod decommission;
+pub mod absent_peers;
+pub mod cluster_identity;
+pub mod decommission;
 pub(crate) mod dir_lock;
 mod last_backup;
-pub(crate) mod peer_addresses;
-pub(crate) mod peer_incarnations;
-pub(crate) mod peer_keys;
-pub(crate) mod resume_points;
-pub(crate) mod state_file;
-pub(in crate::storage) mod topology_file;
-pub(crate) mod user_files;
+pub mod peer_addresses;
+pub mod peer_incarnations;
+pub mod peer_keys;
+pub mod resume_points;
+pub mod state_file;
+pub(crate) mod topology_file;
+pub mod user_files;
 
 #[cfg(test)]
 mod tests;
@@ -34,15 +34,15 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::Hlc;
-use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
-use crate::membership::lineage::Lineage;
-use crate::meta::persistent_state::PersistentState;
-use crate::ring::topology::{Epoch, Topology};
-use crate::runtime::host;
-use crate::runtime::lock::Mutex;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::Hlc;
+use kvorum_membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
+use kvorum_membership::lineage::Lineage;
+use kvorum_meta::persistent_state::PersistentState;
+use kvorum_ring::topology::{Epoch, Topology};
+use kvorum_runtime::host;
+use kvorum_runtime::lock::Mutex;
 
 use super::log::LogLayout;
 use super::log::disk::{FileMode, if_exists, is_disk_full, local_disk, trim_all};
@@ -55,7 +55,7 @@ use state_file::{NodeStateFile, PartialRepair, format, parse};
 const FILE: &str = "life";
 
 /// The directory of the `linear` groups, each of which has a numbered directory in it.
-pub(crate) const GROUPS_DIR: &str = "linear";
+pub const GROUPS_DIR: &str = "linear";
 
 /// An empty file whose presence says that the layout `together` is required.
 const TOGETHER: &str = "together";
@@ -63,7 +63,7 @@ const GROUP: &str = "group";
 
 /// How the previous process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct LastShutdown {
+pub struct LastShutdown {
     /// It synced all its writes and recorded a clean shutdown.
     pub clean: bool,
     /// The machine has rebooted since, so unsynced writes may be lost.
@@ -72,13 +72,13 @@ pub(crate) struct LastShutdown {
 
 impl LastShutdown {
     /// There was no previous process.
-    pub(crate) const NONE: LastShutdown = LastShutdown { clean: true, machine_restarted: false };
+    pub const NONE: LastShutdown = LastShutdown { clean: true, machine_restarted: false };
 }
 
 /// This node's persistent state: its incarnation, what it knows of its peers, and the topology.
 /// Holds the data directory's lock.
 #[derive(Debug)]
-pub(crate) struct NodeState {
+pub struct NodeState {
     dir: PathBuf,
     state_file: Mutex<NodeStateFile>,
     /// Orders the changes of `state_file`, whose readers must not wait for the disk.
@@ -110,7 +110,7 @@ impl NodeState {
     /// The directory cannot be read or written, is in use by another process, or belongs to another
     /// cluster; the state file is invalid, or is missing although there is a log; or all 65,535
     /// boot numbers are used up. No start is recorded.
-    pub(crate) fn open(
+    pub fn open(
         dir: &Path,
         wanted: LogLayout,
         identities: &[ClusterIdentity],
@@ -207,23 +207,23 @@ impl NodeState {
     }
 
     /// Whether this start continues one that all members had checked, and that shut down cleanly.
-    pub(crate) fn has_inherited_actor(&self) -> bool {
+    pub fn has_inherited_actor(&self) -> bool {
         self.has_inherited_actor
     }
 
     /// The boot number of this incarnation.
-    pub(crate) fn boot(&self) -> Boot {
+    pub fn boot(&self) -> Boot {
         self.state_file.lock().boot
     }
 
     /// This incarnation, as announced to peers.
-    pub(crate) fn incarnation(&self) -> Incarnation {
+    pub fn incarnation(&self) -> Incarnation {
         let state = self.state_file.lock();
         Incarnation { start: state.starts.last(), boot: state.boot, nonce: state.starts.nonce() }
     }
 
     /// An actor of `node` that has not written before this start.
-    pub(crate) fn unused_actor(&self, node: NodeId) -> Actor {
+    pub fn unused_actor(&self, node: NodeId) -> Actor {
         match self.has_inherited_actor {
             true => self.incarnation().interim_actor(node),
             false => self.incarnation().lasting_actor(node),
@@ -231,12 +231,12 @@ impl NodeState {
     }
 
     /// The directory's lineage.
-    pub(crate) fn lineage(&self) -> Lineage {
+    pub fn lineage(&self) -> Lineage {
         self.with_state(|state| state.lineage)
     }
 
     /// When the directory learned of its last fork.
-    pub(crate) fn forked_at(&self) -> Hlc {
+    pub fn forked_at(&self) -> Hlc {
         self.with_state(|state| state.forked_at)
     }
 
@@ -244,12 +244,12 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub(crate) fn record_lineage(&self, lineage: Lineage, forked_at: Hlc) -> io::Result<()> {
+    pub fn record_lineage(&self, lineage: Lineage, forked_at: Hlc) -> io::Result<()> {
         self.update(|state| (state.lineage, state.forked_at) = (lineage, forked_at))
     }
 
     /// Whether the directory may have the only copy of an acknowledged write.
-    pub(crate) fn has_sole_copies(&self) -> bool {
+    pub fn has_sole_copies(&self) -> bool {
         self.has_sole_copies.load(Ordering::Acquire)
     }
 
@@ -257,14 +257,14 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub(crate) fn record_sole_copies(&self) -> io::Result<()> {
+    pub fn record_sole_copies(&self) -> io::Result<()> {
         self.update(|state| state.has_sole_copies = true)?;
         self.has_sole_copies.store(true, Ordering::Release);
         Ok(())
     }
 
     /// The repairs that have changed some keys of the directory, and are not over.
-    pub(crate) fn partial_repair(&self) -> PartialRepair {
+    pub fn partial_repair(&self) -> PartialRepair {
         self.with_state(|state| state.partial_repair)
     }
 
@@ -272,10 +272,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub(crate) fn record_partial_repair(
-        &self,
-        current: impl Fn() -> PartialRepair,
-    ) -> io::Result<()> {
+    pub fn record_partial_repair(&self, current: impl Fn() -> PartialRepair) -> io::Result<()> {
         self.update(|state| state.partial_repair = current())
     }
 
@@ -293,32 +290,32 @@ impl NodeState {
     /// Whether the machine has rebooted since the previous process started, so that its unsynced
     /// writes may be lost.
     #[cfg(test)]
-    pub(crate) fn machine_restarted(&self) -> bool {
+    pub fn machine_restarted(&self) -> bool {
         self.last_shutdown.machine_restarted
     }
 
     /// How the previous process ended, for recovery.
-    pub(crate) fn last_shutdown(&self) -> LastShutdown {
+    pub fn last_shutdown(&self) -> LastShutdown {
         self.last_shutdown
     }
 
     /// Whether the directory has been used before.
-    pub(crate) fn is_resumed(&self) -> bool {
+    pub fn is_resumed(&self) -> bool {
         self.resumed
     }
 
     /// The layout that the directory was created with.
-    pub(crate) fn layout(&self) -> LogLayout {
+    pub fn layout(&self) -> LogLayout {
         self.layout
     }
 
     /// The hash seed of the directory's cluster.
-    pub(crate) fn seed(&self) -> HashSeed {
+    pub fn seed(&self) -> HashSeed {
         self.seed
     }
 
     /// The data directory.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
@@ -327,7 +324,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub(crate) fn adopt_seed(&self, seed: HashSeed) -> io::Result<()> {
+    pub fn adopt_seed(&self, seed: HashSeed) -> io::Result<()> {
         self.update(|state| {
             state.rotated_identity =
                 RotatedIdentity::to_record(self.layout.cluster, seed, &self.identities);
@@ -339,7 +336,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(crate) fn topology(&self) -> io::Result<Option<Topology>> {
+    pub fn topology(&self) -> io::Result<Option<Topology>> {
         topology_file::read(&self.dir)
     }
 
@@ -348,11 +345,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The previous topology stays.
-    pub(crate) fn persist_topology(
-        &self,
-        topology: &Topology,
-        new: &BTreeSet<VnodeId>,
-    ) -> io::Result<()> {
+    pub fn persist_topology(&self, topology: &Topology, new: &BTreeSet<VnodeId>) -> io::Result<()> {
         if !new.is_empty() {
             self.update(|state| {
                 state.complete = false;
@@ -367,14 +360,14 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub(crate) fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
+    pub fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
         // The metadata group and the topology may report it at once, and share a temporary file.
         let _writes = self.raft_writes.lock();
         replace(&self.dir, decommission::LEFT, format!("{}\n", epoch.0))
     }
 
     /// Whether [`require_together`] was ever called on this directory.
-    pub(crate) fn is_together_required(&self) -> bool {
+    pub fn is_together_required(&self) -> bool {
         local_disk().exists(&self.dir.join(TOGETHER))
     }
 
@@ -382,16 +375,16 @@ impl NodeState {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(crate) fn raft_state(&self) -> io::Result<Option<Vec<u8>>> {
+    pub fn raft_state(&self) -> io::Result<Option<Vec<u8>>> {
         decommission::read_raft_state(&self.dir)
     }
 
     /// Atomically persists the state of the metadata Raft group
-    /// ([`crate::meta::persistent_state`]).
+    /// ([`kvorum_meta::persistent_state`]).
     ///
     /// # Errors
     /// The directory cannot be written. The previous state stays.
-    pub(crate) fn persist_raft_state(&self, bytes: &[u8]) -> io::Result<()> {
+    pub fn persist_raft_state(&self, bytes: &[u8]) -> io::Result<()> {
         replace_private(&self.dir, GROUP, bytes)
     }
 
@@ -402,7 +395,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The previous state stays.
-    pub(crate) fn persist_raft_state_of(
+    pub fn persist_raft_state_of(
         &self,
         start: u32,
         state: &PersistentState,
@@ -419,12 +412,12 @@ impl NodeState {
         Ok(true)
     }
 
-    /// Rewrites the files that have [appended frames](crate::base::journal) without them, so that
+    /// Rewrites the files that have [appended frames](kvorum_base::journal) without them, so that
     /// an older release can open the directory.
     ///
     /// # Errors
     /// A file cannot be read or written. It stays as it is.
-    pub(crate) fn compact_journals(&self) -> io::Result<()> {
+    pub fn compact_journals(&self) -> io::Result<()> {
         let _writes = self.raft_writes.lock();
         if let Some(bytes) = self.raft_state()? {
             let whole = PersistentState::decode(&bytes).map_err(io::Error::other)?.to_bytes();
@@ -436,7 +429,7 @@ impl NodeState {
     }
 
     /// A copy of the state file's content.
-    pub(crate) fn state_file(&self) -> NodeStateFile {
+    pub fn state_file(&self) -> NodeStateFile {
         self.state_file.lock().clone()
     }
 
@@ -447,11 +440,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The next recovery may treat more as torn than necessary.
-    pub(crate) fn record_recovery(
-        &self,
-        complete: bool,
-        damaged: &BTreeSet<VnodeId>,
-    ) -> io::Result<()> {
+    pub fn record_recovery(&self, complete: bool, damaged: &BTreeSet<VnodeId>) -> io::Result<()> {
         self.update(|state| {
             state.machine_boot_id = host::boot_id();
             state.complete &= complete;
@@ -461,12 +450,12 @@ impl NodeState {
 
     /// Vnodes that may be stale because some of their records were corrupt, at this start or an
     /// earlier one, and have not been restored yet.
-    pub(crate) fn damaged(&self) -> BTreeSet<VnodeId> {
+    pub fn damaged(&self) -> BTreeSet<VnodeId> {
         self.state_file.lock().damaged.clone()
     }
 
     /// Whether all acknowledged writes are present, as far as this directory records.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.state_file.lock().complete
     }
 
@@ -475,7 +464,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The next process restores the data from peers again.
-    pub(crate) fn record_repaired(&self, is_repaired: impl FnOnce() -> bool) -> io::Result<()> {
+    pub fn record_repaired(&self, is_repaired: impl FnOnce() -> bool) -> io::Result<()> {
         self.update(|state| {
             if is_repaired() {
                 state.complete = true;
@@ -492,7 +481,7 @@ impl NodeState {
     /// # Errors
     /// The directory cannot be written, or all 65,535 boot numbers are used up. The old incarnation
     /// is still in place and must not be used.
-    pub(crate) fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<bool> {
+    pub fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<bool> {
         if self.recognizes(remembered) {
             return Ok(false);
         }
@@ -510,7 +499,7 @@ impl NodeState {
     }
 
     /// Whether all members have been seen to support author watermarks.
-    pub(crate) fn uses_author_watermarks(&self) -> bool {
+    pub fn uses_author_watermarks(&self) -> bool {
         self.state_file.lock().uses_author_watermarks
     }
 
@@ -518,22 +507,22 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub(crate) fn record_author_watermarks(&self) -> io::Result<()> {
+    pub fn record_author_watermarks(&self) -> io::Result<()> {
         self.update(|state| state.uses_author_watermarks = true)
     }
 
     /// The known incarnations of other nodes.
-    pub(crate) fn peer_incarnations(&self) -> IncarnationTable {
+    pub fn peer_incarnations(&self) -> IncarnationTable {
         self.peer_incarnations.lock().clone()
     }
 
     /// As [`IncarnationTable::has_ended`].
-    pub(crate) fn is_over(&self, actor: Actor) -> bool {
+    pub fn is_over(&self, actor: Actor) -> bool {
         self.latest_incarnations.lock().has_ended(actor)
     }
 
     /// Whether this node has ever seen a peer.
-    pub(crate) fn has_known_peers(&self) -> bool {
+    pub fn has_known_peers(&self) -> bool {
         !self.peer_incarnations.lock().is_empty()
     }
 
@@ -543,7 +532,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub(crate) fn record_peer(
+    pub fn record_peer(
         &self,
         me: NodeId,
         node: NodeId,
@@ -569,7 +558,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The next process starts a new incarnation.
-    pub(crate) fn record_clean_shutdown(&self, passes_actor_on: bool) -> io::Result<()> {
+    pub fn record_clean_shutdown(&self, passes_actor_on: bool) -> io::Result<()> {
         self.update(|state| (state.clean, state.passes_actor_on) = (true, passes_actor_on))
     }
 
@@ -593,7 +582,7 @@ impl NodeState {
 ///
 /// # Errors
 /// The directory cannot be written.
-pub(crate) fn require_together(dir: &Path) -> io::Result<()> {
+pub fn require_together(dir: &Path) -> io::Result<()> {
     replace(dir, TOGETHER, "")
 }
 
@@ -601,7 +590,7 @@ pub(crate) fn require_together(dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The file cannot be read.
-pub(crate) fn has_topology(dir: &Path) -> io::Result<bool> {
+pub fn has_topology(dir: &Path) -> io::Result<bool> {
     Ok(topology_file::read(dir)?.is_some())
 }
 
@@ -626,7 +615,7 @@ pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
 ///
 /// # Errors
 /// The file cannot be read or is invalid.
-pub(crate) fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
+pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
     let path = dir.join(FILE);
     let Some(text) = read_text(&path)? else { return Ok(None) };
     let state = parse(&text).ok_or_else(|| {
@@ -642,7 +631,7 @@ pub(crate) fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
 ///
 /// # Errors
 /// The directory cannot be written. The previous file stays.
-pub(crate) fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
+pub fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
     replace(dir, FILE, format(state))
 }
 
@@ -679,7 +668,7 @@ fn read_text(path: &Path) -> io::Result<Option<String>> {
 }
 
 /// Atomically and durably replaces the file `name` in `dir`.
-pub(crate) fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
+pub fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
     replace_with_mode(dir, name, text.as_ref(), FileMode::Normal)
 }
 

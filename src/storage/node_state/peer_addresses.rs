@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use crate::base::id::NodeId;
-use crate::ring::member::Endpoints;
+use kvorum_base::id::NodeId;
+use kvorum_ring::member::Endpoints;
 
 use super::{NodeState, read_list, replace};
 

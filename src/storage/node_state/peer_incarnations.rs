@@ -1,7 +1,7 @@
 //! Persists the incarnations of peers that this node has seen.
 //!
 //! A node whose data directory was wiped or restored from an older copy is detected by the peers
-//! that remember it (see [`crate::membership::incarnation`]). All of them may have restarted since,
+//! that remember it (see [`kvorum_membership::incarnation`]). All of them may have restarted since,
 //! so this knowledge must be on disk.
 //!
 //! The file `met` in the data directory is replaced atomically whenever a peer is seen in a new
@@ -18,8 +18,8 @@
 use std::io;
 use std::path::Path;
 
-use crate::base::id::{Boot, NodeId};
-use crate::membership::incarnation::{Incarnation, IncarnationTable};
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_membership::incarnation::{Incarnation, IncarnationTable};
 
 use super::{read_list, replace};
 

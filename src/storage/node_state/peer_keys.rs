@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 use super::{NodeState, read_file, read_text, replace_private, with_path};
 
@@ -49,7 +49,7 @@ impl NodeState {
 
 /// Copies the file, if it exists, from the directory `from` to `to`. A node that is restored
 /// without it would accept peers that know no password.
-pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     read_file(&from.join(FILE))?.map_or(Ok(()), |bytes| replace_private(to, FILE, bytes))
 }
 

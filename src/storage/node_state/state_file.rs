@@ -17,9 +17,9 @@
 //! partial yes           a repair has changed some keys and is not over; only if so
 //! remote yes            the same for a repair from another region
 //! heir yes              the next start inherits the lasting actor; only after a clean shutdown
-//! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
+//! marks 9fd3… 10b2…     nonces of the latest starts ([`kvorum_membership::incarnation`])
 //! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
-//! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`crate::membership::lineage`])
+//! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`kvorum_membership::lineage`])
 //! forked 1a2b3c4d5e60000    the timestamp at which the node learned of that fork
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])
 //! clusters 00c0ffee00c0ffee 0badcafe0badcafe
@@ -33,12 +33,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Boot, VnodeId};
-use crate::base::time::Hlc;
-use crate::membership::incarnation::StartHistory;
-use crate::membership::lineage::{Continuity, Lineage};
-use crate::storage::log::LogLayout;
+use crate::log::LogLayout;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Boot, VnodeId};
+use kvorum_base::time::Hlc;
+use kvorum_membership::incarnation::StartHistory;
+use kvorum_membership::lineage::{Continuity, Lineage};
 
 use super::absent_peers::AbsentPeers;
 use super::cluster_identity::RotatedIdentity;
@@ -97,7 +97,7 @@ pub struct PartialRepair {
 
 impl NodeStateFile {
     /// The cluster ids for the secrets that were accepted in the last run, in that run's order.
-    pub(crate) fn cluster_ids(self) -> Vec<u64> {
+    pub fn cluster_ids(self) -> Vec<u64> {
         match self.rotated_identity {
             Some(rotated) => rotated.clusters,
             None => self.layout.iter().map(|layout| layout.cluster).collect(),

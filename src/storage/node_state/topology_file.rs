@@ -10,9 +10,9 @@
 use std::io;
 use std::path::Path;
 
-use crate::base::wire::Cursor;
-use crate::meta::persistent_state::PersistentState;
-use crate::ring::topology::Topology;
+use kvorum_base::wire::Cursor;
+use kvorum_meta::persistent_state::PersistentState;
+use kvorum_ring::topology::Topology;
 
 use super::{GROUP, read_file, replace, replace_private};
 
@@ -48,7 +48,7 @@ pub(super) fn write(dir: &Path, topology: &Topology) -> io::Result<()> {
 ///
 /// # Errors
 /// One of the directories cannot be read or written.
-pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if let Some(topology) = read(from)? {
         write(to, &topology)?;
     }
@@ -98,9 +98,9 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
+    use kvorum_base::id::NodeId;
+    use kvorum_ring::contract::Contract;
+    use kvorum_ring::member::Member;
 
     fn topology(members: u16) -> Topology {
         let members = (1..=members).map(|id| Member::new(NodeId(id), "h", 6_379)).collect();

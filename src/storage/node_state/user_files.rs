@@ -9,9 +9,9 @@
 use std::io;
 use std::path::Path;
 
-use crate::base::journal::{decode_frames, encode_frame};
-use crate::base::wire::Cursor;
-use crate::meta::users::{UserDelta, UserDocument};
+use kvorum_base::journal::{decode_frames, encode_frame};
+use kvorum_base::wire::Cursor;
+use kvorum_meta::users::{UserDelta, UserDocument};
 
 use super::{NodeState, append, read_file, replace_private, with_path};
 
@@ -22,8 +22,10 @@ const VERSIONS_PER_FILE: u64 = 256;
 
 /// One of the two files.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum UserFile {
+pub enum UserFile {
+    /// The cluster's users.
     Users,
+    /// Those of this node's ACL file.
     Source,
 }
 
@@ -52,7 +54,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The file cannot be read, or is damaged.
-    pub(crate) fn users(&self, file: UserFile) -> io::Result<UserDocument> {
+    pub fn users(&self, file: UserFile) -> io::Result<UserDocument> {
         Ok(file.read(&self.dir)?.unwrap_or_default())
     }
 
@@ -61,7 +63,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub(crate) fn store_users(
+    pub fn store_users(
         &self,
         file: UserFile,
         users: &UserDocument,
@@ -78,7 +80,7 @@ impl NodeState {
 }
 
 /// Copies both files, where they exist, from the directory `from` to `to`.
-pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     for file in [UserFile::Users, UserFile::Source] {
         if let Some(users) = file.read(from)? {
             file.write(to, &users)?;

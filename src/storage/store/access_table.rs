@@ -15,8 +15,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed};
 
-use crate::base::time::UnixMs;
-use crate::runtime::lock::RwLock;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::RwLock;
 
 use super::CacheAligned;
 use super::no_touch::is_touch_enabled;
@@ -226,7 +226,7 @@ fn grow(sets: &mut Vec<CellSet>, len: usize) {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::hash::HashSeed;
+    use kvorum_base::hash::HashSeed;
 
     use super::*;
 

@@ -1,13 +1,13 @@
 //! Accounting: what one block contributes to its vnode's Merkle tree, counters and indexes.
 
-use crate::anti_entropy::merkle::bucket_of;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::{Dot, UnixMs};
-use crate::ring::database::{Database, flush_marker_scope};
-use crate::storage::log::frame::HEADER_SIZE;
-use crate::value::entry::Entry;
-use crate::value::plain_string::PlainString;
-use crate::value::record::{encoded_size, plain_size};
+use crate::log::frame::HEADER_SIZE;
+use kvorum_anti_entropy::merkle::bucket_of;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_ring::database::{Database, flush_marker_scope};
+use kvorum_value::entry::Entry;
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::{encoded_size, plain_size};
 
 use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::{BlockOverhead, Footprint};
@@ -16,9 +16,9 @@ use super::vnode_write::VnodeWrite;
 
 /// A block's contribution to its vnode's Merkle tree, counters and indexes.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(in crate::storage) struct BlockStats {
+pub(crate) struct BlockStats {
     /// Its digest in the Merkle tree.
-    pub(in crate::storage) digest: Digest,
+    pub(crate) digest: Digest,
     /// Whether it holds a value, expired or not.
     pub(super) live: bool,
     /// The key's database.
@@ -28,9 +28,9 @@ pub(in crate::storage) struct BlockStats {
     /// When the first field of its hash expires, or a little earlier.
     pub(super) field_expiry: Option<UnixMs>,
     /// Its memory footprint.
-    pub(in crate::storage) size: Footprint,
+    pub(crate) size: Footprint,
     /// Size of a State frame for it, in bytes.
-    pub(in crate::storage) stored: usize,
+    pub(crate) stored: usize,
     /// Whether its value is only in the log.
     pub(super) cold: bool,
     /// Whether it has tombstones or history for the GC watermark to purge.
@@ -55,7 +55,7 @@ impl VnodeWrite<'_> {
     /// The time until which a key that is written has to be indexed for expiry again.
     #[inline]
     pub(super) fn expiry_horizon(&self) -> UnixMs {
-        UnixMs(self.now.0 + SLICE_MS)
+        UnixMs(self.now.0 + SLICE_MS.get())
     }
 
     /// The part of [`Self::reaccount`] that such a write needs.
@@ -81,7 +81,7 @@ impl VnodeWrite<'_> {
 
 /// The last known write to a key by each of its actors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::storage) enum LastWrites {
+pub(crate) enum LastWrites {
     Empty,
     One(Dot),
     Two(Dot, Dot),
@@ -148,7 +148,7 @@ impl BlockStats {
     };
 
     /// The statistics of a plain string in `block`, whose value is stored in `len` bytes.
-    pub(in crate::storage) fn of_plain(
+    pub(crate) fn of_plain(
         seed: HashSeed,
         hash: u64,
         key: &[u8],
@@ -267,7 +267,7 @@ impl BlockStats {
     }
 
     /// The statistics of `block`, whose key has this hash.
-    pub(in crate::storage) fn of(seed: HashSeed, hash: u64, block: &Block) -> BlockStats {
+    pub(crate) fn of(seed: HashSeed, hash: u64, block: &Block) -> BlockStats {
         let key = block.key();
         match block.encoding() {
             Encoding::Plain(plain) => {

@@ -69,16 +69,17 @@ use std::alloc::{self, Layout};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use crate::base::hash::Digest;
-use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
-use crate::base::relocation::RelocationStep;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::log::position::LogPosition;
-use crate::value::compressed::PackedBytes;
-use crate::value::entry::Entry;
-use crate::value::plain_string::PlainString;
-use crate::value::view::ValueKind;
+use crate::log::position::LogPosition;
+use kvorum_base::hash::Digest;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
+use kvorum_base::relocation::RelocationStep;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::entry::Entry;
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::view::ValueKind;
 
 use super::footprint::{BLOCK_ALIGN, BlockOverhead, Footprint, size_class};
 use super::no_touch::is_touch_enabled;
@@ -110,7 +111,7 @@ const SLOT_FLAGS: u8 = BLOCK_ALIGN as u8 - 1;
 const TAG_SHIFT: u32 = 56;
 
 /// Number of distinct hash tags.
-pub(in crate::storage) const TAGS: usize = 256;
+pub(crate) const TAGS: usize = 256;
 const ADDRESS_SIZE: usize = 6;
 const ADDRESS_MASK: usize = (1 << (8 * ADDRESS_SIZE)) - 1;
 
@@ -118,7 +119,7 @@ const POSITION_SIZE: usize = 8;
 
 /// How a block stores its value.
 #[derive(Clone, PartialEq, Debug)]
-pub(in crate::storage) enum Encoding<'a> {
+pub(crate) enum Encoding<'a> {
     /// A string whose whole causal history is its own dot.
     Plain(PlainString<'a>),
     /// An encoded [`Entry`].
@@ -133,14 +134,14 @@ pub(in crate::storage) enum Encoding<'a> {
 
 /// The number of a run of segments in a lane: see `compaction::generations`. Numbers wrap around.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::storage) struct Generation(u8);
+pub(crate) struct Generation(u8);
 
 impl Generation {
     /// Number of distinct generations.
-    pub(in crate::storage) const COUNT: usize = 4;
+    pub(crate) const COUNT: usize = 4;
 
     /// The generation `count` after this one.
-    pub(in crate::storage) const fn after(self, count: usize) -> Generation {
+    pub(crate) const fn after(self, count: usize) -> Generation {
         Generation(((self.0 as usize + count) % Self::COUNT) as u8)
     }
 
@@ -151,7 +152,7 @@ impl Generation {
 
 /// A plain string without its value.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(in crate::storage) struct ColdPlain {
+pub(crate) struct ColdPlain {
     /// The metadata, with empty value bytes.
     pub(super) plain: PlainString<'static>,
     /// Stored length of the value.
@@ -160,8 +161,8 @@ pub(in crate::storage) struct ColdPlain {
 
 /// The in-memory stub of an entry that is only in the log.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(in crate::storage) struct ColdEntry {
-    pub(in crate::storage) digest: Digest,
+pub(crate) struct ColdEntry {
+    pub(crate) digest: Digest,
     pub(super) state_digest: Digest,
     /// The highest timestamp in its causal context.
     pub(super) hlc_max: Hlc,
@@ -182,7 +183,7 @@ pub(in crate::storage) struct ColdEntry {
 /// A table slot that owns one key's allocation: the low address byte with the slot flags, the other
 /// address bytes, and the hash tag.
 #[derive(Debug)]
-pub(in crate::storage) struct Block(AtomicU8, [u8; ADDRESS_SIZE]);
+pub(crate) struct Block(AtomicU8, [u8; ADDRESS_SIZE]);
 
 /// Offsets within a block, derived from its first bytes and its slot flags.
 #[derive(Clone, Copy)]
@@ -497,7 +498,7 @@ impl Block {
     }
 
     /// The bytes of its entry and its [position](Self::position), if the entry is
-    /// [packed](crate::value::packed_entry).
+    /// [packed](kvorum_value::packed_entry).
     #[inline(never)]
     pub(super) fn packed(&self) -> Option<(&[u8], LogPosition)> {
         (self.flags() & (ENTRY | PACKED) == ENTRY | PACKED).then(|| {
@@ -541,7 +542,7 @@ impl Block {
 
     /// The entry of a large block.
     #[inline(always)]
-    pub(in crate::storage) fn large_ref(&self) -> Option<&Entry> {
+    pub(crate) fn large_ref(&self) -> Option<&Entry> {
         if self.is_large() { self.large_entry(self.header()) } else { None }
     }
 
@@ -574,7 +575,7 @@ impl Block {
     }
 
     /// Creates the stub of a plain string whose value, of `len` bytes, is only in the log.
-    pub(in crate::storage) fn cold_plain(
+    pub(crate) fn cold_plain(
         hash: u64,
         key: &[u8],
         plain: &PlainString<'_>,
@@ -678,7 +679,7 @@ impl Block {
     }
 
     /// The upper 8 bits of the key's hash.
-    pub(in crate::storage) const fn tag(&self) -> u8 {
+    pub(crate) const fn tag(&self) -> u8 {
         self.1[ADDRESS_SIZE - 1]
     }
 
@@ -689,7 +690,7 @@ impl Block {
 
     /// Whether this is the block of `key`, whose hash is `hash`.
     #[inline]
-    pub(in crate::storage) fn has_key(&self, hash: u64, key: &[u8]) -> bool {
+    pub(crate) fn has_key(&self, hash: u64, key: &[u8]) -> bool {
         self.tag() == tag_of(hash) && self.key() == key
     }
 
@@ -701,14 +702,14 @@ impl Block {
 
     /// The key.
     #[inline]
-    pub(in crate::storage) fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         let header = self.header();
         &self.bytes(header)[header.key..header.body]
     }
 
     /// The block's value.
     #[inline]
-    pub(in crate::storage) fn encoding(&self) -> Encoding<'_> {
+    pub(crate) fn encoding(&self) -> Encoding<'_> {
         let header = self.header();
         let bytes = self.bytes(header);
         match (header.flags & ENTRY != 0, header.slot & COLD != 0) {
@@ -732,19 +733,19 @@ impl Block {
     /// Position of the key's newest State frame, which is its entire state for a plain string or a
     /// cold entry. `None` if the block stores no position.
     #[inline(never)]
-    pub(in crate::storage) fn position(&self) -> Option<LogPosition> {
+    pub(crate) fn position(&self) -> Option<LogPosition> {
         let header = self.header();
         (header.slot & LOCATED != 0).then(|| header.read_position(self.bytes(header)))
     }
 
     /// Whether the key's newest frame in the log is a State.
-    pub(in crate::storage) fn has_no_deltas(&self) -> bool {
+    pub(crate) fn has_no_deltas(&self) -> bool {
         let flags = self.flags();
         flags & ENTRY == 0 || flags & NO_DELTAS != 0
     }
 
     /// Records that the key's newest frame is the State at `position`.
-    pub(in crate::storage) fn record_state_frame(&mut self, position: LogPosition) {
+    pub(crate) fn record_state_frame(&mut self, position: LogPosition) {
         let header = self.header();
         let bytes = self.bytes_mut(header);
         header.write_position(bytes, position);
@@ -754,7 +755,7 @@ impl Block {
     }
 
     /// Records that Join frames follow the key's newest State, which is at `base`.
-    pub(in crate::storage) fn record_delta_frame(&mut self, base: LogPosition) {
+    pub(crate) fn record_delta_frame(&mut self, base: LogPosition) {
         self.record_frame((base, false));
     }
 
@@ -798,12 +799,12 @@ impl Block {
     }
 
     /// The block's size in bytes.
-    pub(in crate::storage) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.header().end
     }
 
     /// The block's memory footprint.
-    pub(in crate::storage) fn footprint(&self) -> Footprint {
+    pub(crate) fn footprint(&self) -> Footprint {
         let header = self.header();
         let entry = match header.flags & LARGE {
             0 => (0, 0),
@@ -813,14 +814,14 @@ impl Block {
     }
 
     /// Whether the body is only in the log.
-    pub(in crate::storage) fn is_cold(&self) -> bool {
+    pub(crate) fn is_cold(&self) -> bool {
         self.slot() & COLD != 0
     }
 
     /// Tags the block with the generation in which its State frame was just appended. `generation`
     /// is `None` if there is a memory budget.
     #[inline]
-    pub(in crate::storage) fn set_generation(&mut self, generation: Option<Generation>) {
+    pub(crate) fn set_generation(&mut self, generation: Option<Generation>) {
         let slot = self.0.get_mut();
         if let Some(generation) = generation.filter(|_| *slot & LOCATED == 0) {
             *slot = *slot & !(VISITED | JUST_LOADED) | generation.flags();
@@ -830,12 +831,12 @@ impl Block {
     /// Whether the block has no position and is tagged with this generation. Meaningless once a
     /// memory budget has been set.
     #[inline]
-    pub(in crate::storage) fn is_in_generation(&self, generation: Generation) -> bool {
+    pub(crate) fn is_in_generation(&self, generation: Generation) -> bool {
         self.slot() & (LOCATED | VISITED | JUST_LOADED) == generation.flags()
     }
 
     /// Whether the block stores a log position.
-    pub(in crate::storage) fn is_located(&self) -> bool {
+    pub(crate) fn is_located(&self) -> bool {
         self.slot() & LOCATED != 0
     }
 

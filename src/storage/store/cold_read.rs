@@ -7,14 +7,14 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::storage::log::Log;
-use crate::storage::log::frame::HEADER_SIZE;
-use crate::storage::log::position::LogPosition;
-use crate::value::entry::Entry;
-use crate::value::record::{self, Record, encoded_size, plain_size};
+use crate::log::Log;
+use crate::log::frame::HEADER_SIZE;
+use crate::log::position::LogPosition;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::{self, Record, encoded_size, plain_size};
 
 use super::Store;
 use super::accounting::BlockStats;
@@ -63,14 +63,14 @@ pub struct ColdRecord {
     /// The key.
     pub key: Vec<u8>,
     /// Position of the record's State frame.
-    pub(in crate::storage) position: LogPosition,
+    pub(crate) position: LogPosition,
     /// Size of that frame in bytes.
-    pub(in crate::storage) size: usize,
+    pub(crate) size: usize,
 }
 
 impl ColdRecord {
     /// The reference for a block, if it is cold.
-    pub(in crate::storage) fn of(block: &Block) -> Option<ColdRecord> {
+    pub(crate) fn of(block: &Block) -> Option<ColdRecord> {
         let key = block.key();
         let size = match block.encoding() {
             Encoding::Plain(_) | Encoding::Entry(_) | Encoding::Large(_) => return None,

@@ -1,19 +1,21 @@
 //! Compression of long streams and lists in memory.
 //!
 //! The entries of a stream or a job queue resemble each other, and only those at the ends are used
-//! often. So without a memory budget, chunks that have rested are [paged out](crate::value::paging)
+//! often. So without a memory budget, chunks that have rested are [paged out](kvorum_value::paging)
 //! to a page store that keeps them in memory, compressed by LZ4. With a budget, they go to the page
 //! file like any other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::base::hash::PrehashedMap;
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
-use crate::runtime::thread;
-use crate::value::paging::{PAGED_SIZE_MIN, PageId, PageStore, PageSweep};
+use kvorum_base::hash::PrehashedMap;
+use kvorum_base::id::VnodeId;
+use kvorum_base::threshold::Threshold;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::thread;
+use kvorum_value::paging::{PAGED_SIZE_MIN, PageId, PageStore, PageSweep};
 
 use super::Store;
 use super::footprint::size_class;
@@ -21,7 +23,8 @@ use super::page_file::PageFile;
 use super::vnode_write::VnodeWrite;
 
 /// A shorter stream or list is not compressed.
-const SEQUENCE_SIZE_MIN: usize = 4 * PAGED_SIZE_MIN;
+const SEQUENCE_SIZE_MIN: Threshold =
+    Threshold { product: 4 * PAGED_SIZE_MIN.product, tests: 4 * PAGED_SIZE_MIN.tests };
 
 /// Chunks visited, and bytes compressed, per lock acquisition: less than a millisecond.
 const CHUNKS_PER_LOCK: usize = 1_024;
@@ -130,7 +133,7 @@ impl LongValues {
     /// Records that the stored size of a key has changed from `old` to `new`.
     #[inline]
     pub(super) fn on_resized(&mut self, hash: u64, old: usize, new: usize) {
-        if unlikely!(new >= SEQUENCE_SIZE_MIN && old < SEQUENCE_SIZE_MIN) {
+        if unlikely!(new >= SEQUENCE_SIZE_MIN.get() && old < SEQUENCE_SIZE_MIN.get()) {
             self.0.insert(hash, ());
         }
     }

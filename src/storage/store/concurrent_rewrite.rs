@@ -13,11 +13,11 @@ use std::io;
 
 use bytes::BytesMut;
 
-use crate::base::wire::WireWrite;
-use crate::storage::log::frame::{self, FrameKind};
-use crate::storage::log::position::LogPosition;
-use crate::value::entry::Entry;
-use crate::value::record::decode_key;
+use crate::log::frame::{self, FrameKind};
+use crate::log::position::LogPosition;
+use kvorum_base::wire::WireWrite;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::decode_key;
 
 use super::vnode_read::fits_frame;
 use super::vnode_write::VnodeWrite;
@@ -97,7 +97,7 @@ impl VnodeLog<'_> {
 impl VnodeState {
     /// Cancels the capture of a key's changes, because of one that cannot be captured.
     #[inline]
-    pub(in crate::storage) fn cancel_capture(&mut self, hash: u64) {
+    pub(crate) fn cancel_capture(&mut self, hash: u64) {
         self.concurrent_rewrite.take_if(|captured| captured.hash == hash);
     }
 }
@@ -132,7 +132,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Captures the record of a Join frame that a group's leader has made.
-    pub(in crate::storage) fn capture_join(&mut self, record: &[u8]) {
+    pub(crate) fn capture_join(&mut self, record: &[u8]) {
         if let (Some(_), Ok(key)) = (&self.vnode.concurrent_rewrite, decode_key(record)) {
             let write = |out: &mut BytesMut| out.extend_from_slice(record);
             capture_change(
@@ -146,7 +146,7 @@ impl VnodeWrite<'_> {
 
     /// Snapshots a large collection so that its State frame can be built off-lock. `None` if the
     /// key is not a hot large collection, or exceeds the maximum frame size.
-    pub(in crate::storage) fn begin_off_lock_state(&mut self, key: &[u8]) -> Option<Entry> {
+    pub(crate) fn begin_off_lock_state(&mut self, key: &[u8]) -> Option<Entry> {
         let hash = self.seed().hash_key(key);
         let block = self.find(hash, key).filter(|block| fits_frame(block))?;
         let (entry, base) = (block.large_ref()?.clone(), block.position()?);
@@ -156,7 +156,7 @@ impl VnodeWrite<'_> {
 
     /// Appends the State frame `record` and the changes captured since, and returns their size.
     /// `None`, having done nothing, if the key was replaced or removed meanwhile.
-    pub(in crate::storage) fn finish_off_lock_state(&mut self, record: &[u8]) -> Option<usize> {
+    pub(crate) fn finish_off_lock_state(&mut self, record: &[u8]) -> Option<usize> {
         let captured = self.vnode.concurrent_rewrite.take()?;
         let (hash, journal) = (captured.hash, self.journal);
         let block = self.table.find_to_move(hash, &captured.key)?;

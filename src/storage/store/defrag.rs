@@ -1,11 +1,11 @@
 //! A pass of defragmentation over a store: shrinks sparse tables, and
-//! [relocates](crate::base::relocation) blocks and the chunks of collections.
+//! [relocates](kvorum_base::relocation) blocks and the chunks of collections.
 //!
 //! Invariant: a step holds one vnode's lock for a bounded time, and changes no key.
 
-use crate::base::id::VnodeId;
-use crate::base::relocation::{RelocationAdvisor, RelocationStep};
-use crate::base::time::UnixMs;
+use kvorum_base::id::VnodeId;
+use kvorum_base::relocation::{RelocationAdvisor, RelocationStep};
+use kvorum_base::time::UnixMs;
 
 use super::Store;
 use super::table::{TableCursor, prefetch_start};
@@ -107,11 +107,11 @@ impl DefragPass {
 mod tests {
     use bytes::BytesMut;
 
-    use crate::base::hash::HashSeed;
-    use crate::base::id::{Actor, Boot, NodeId};
-    use crate::base::relocation::MoveEverything;
-    use crate::value::mutation::{Edit, Expire, Mutation};
-    use crate::value::view::ValueKind;
+    use kvorum_base::hash::HashSeed;
+    use kvorum_base::id::{Actor, Boot, NodeId};
+    use kvorum_base::relocation::MoveEverything;
+    use kvorum_value::mutation::{Edit, Expire, Mutation};
+    use kvorum_value::view::ValueKind;
 
     use super::*;
 

@@ -1,4 +1,4 @@
-//! Writes that are logged and replicated as [dependent records](crate::value::record): patches of
+//! Writes that are logged and replicated as [dependent records](kvorum_value::record): patches of
 //! long strings, and range removals.
 //!
 //! A patched string stays decoded and uncompressed, so that the next patch changes it in place.
@@ -8,15 +8,15 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 
-use crate::base::id::VnodeId;
-use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
-use crate::base::time::{Dot, UnixMs};
-use crate::storage::log::frame::FrameKind;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::range_removal::{REMOVED_BY_NAME_MAX, REMOVED_MIN};
-use crate::value::record::encode_full_state;
-use crate::value::register::PackedBuf;
+use crate::log::frame::FrameKind;
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::range_removal::{REMOVED_BY_NAME_MAX, REMOVED_MIN};
+use kvorum_value::record::encode_full_state;
+use kvorum_value::register::PackedBuf;
 
 use super::vnode_write::VnodeWrite;
 use super::{Store, VnodeState};
@@ -93,7 +93,7 @@ impl Store {
             (Mutation::Patch(edit), _) => entry.patch_string(key, edit, (dot, now), out),
             (Mutation::Edit(edits), formats) if entry.has_large_collection() => {
                 let count_min = match formats {
-                    PeerFormats::All => REMOVED_MIN,
+                    PeerFormats::All => REMOVED_MIN.get(),
                     // A larger collection exists only if all members have read such records.
                     PeerFormats::Basic | PeerFormats::Outdated
                         if entry.size() <= WHOLE_COLLECTION_SIZE_MAX =>
@@ -132,7 +132,7 @@ impl Store {
 
 impl VnodeState {
     /// Records that a dependent record has changed `entry`.
-    pub(in crate::storage) fn record_dependent_change(&mut self, hash: u64, entry: &Entry) {
+    pub(crate) fn record_dependent_change(&mut self, hash: u64, entry: &Entry) {
         if !entry.has_large_collection() {
             self.patched_strings.insert(hash, ());
         }

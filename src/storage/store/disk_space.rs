@@ -1,9 +1,9 @@
 //! Checks before a large write that the disk has space for it. A frame that cannot be written holds
 //! up every later reply from its vnode.
 
-use crate::base::id::VnodeId;
-use crate::value::entry::Entry;
-use crate::value::mutation::Mutation;
+use kvorum_base::id::VnodeId;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::Mutation;
 
 use super::Store;
 use super::txn::TxnGuard;

@@ -13,18 +13,19 @@ use std::cell::RefCell;
 
 use bytes::BytesMut;
 
-use crate::anti_entropy::merkle::bucket_of;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::Dot;
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::value::apply::ApplyError;
-use crate::value::editor::Editor;
-use crate::value::entry::Entry;
-use crate::value::mutation::Mutation;
-use crate::value::packed_entry::PackedEntry;
-use crate::value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
-use crate::value::string_patch::PATCHED_SIZE_MIN;
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use kvorum_anti_entropy::merkle::bucket_of;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::Dot;
+use kvorum_base::unlikely;
+use kvorum_value::apply::ApplyError;
+use kvorum_value::editor::Editor;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::packed_entry::PackedEntry;
+use kvorum_value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
+use kvorum_value::string_patch::PATCHED_SIZE_MIN;
 
 use super::accounting::{BlockStats, ElementChange, decoded};
 use super::block::{Block, Encoding};
@@ -352,7 +353,7 @@ impl ChangedKey<'_> {
             let is_shorter = match state {
                 Some(state) => record.len() < state.len(),
                 None => {
-                    record.len() < PATCHED_SIZE_MIN
+                    record.len() < PATCHED_SIZE_MIN.get()
                         || record.len() < encoded_size(key.len(), entry.size())
                 }
             };

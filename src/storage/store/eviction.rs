@@ -15,13 +15,13 @@ use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering::Relaxed}
 use bytes::BytesMut;
 use fastrand::Rng;
 
-use crate::base::eviction_policy::{EvictionOrder, EvictionPolicy};
-use crate::base::id::{Actor, VnodeId};
-use crate::base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
-use crate::base::time::UnixMs;
-use crate::ring::database::{Database, flush_marker_scope, name_of};
-use crate::storage::log::compaction_policy::{DEAD_PERCENT_DEFAULT, dead_percent_within};
-use crate::value::mutation::Mutation;
+use crate::log::compaction_policy::{DEAD_PERCENT_DEFAULT, dead_percent_within};
+use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
+use kvorum_base::time::UnixMs;
+use kvorum_ring::database::{Database, flush_marker_scope, name_of};
+use kvorum_value::mutation::Mutation;
 
 use super::Store;
 use super::block::Block;
@@ -228,7 +228,7 @@ impl Store {
     }
 
     /// The dead bytes that a lane may have per 100 live ones.
-    pub fn dead_percent(&self) -> u64 {
+    pub(crate) fn dead_percent(&self) -> u64 {
         match self.eviction.dead_percent.load(Relaxed) {
             0 => DEAD_PERCENT_DEFAULT,
             percent => percent as u64,

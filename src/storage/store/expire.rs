@@ -8,11 +8,11 @@ use std::iter;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::id::{Actor, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::causality::context::CausalContext;
-use crate::value::mutation::{ContextWrite, Edit, Mutation};
-use crate::value::view::ValueKind;
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_causality::context::CausalContext;
+use kvorum_value::mutation::{ContextWrite, Edit, Mutation};
+use kvorum_value::view::ValueKind;
 
 use super::VnodeState;
 use super::accounting::decoded;
@@ -66,7 +66,12 @@ fn is_partly_expired(block: &Block, now: UnixMs) -> bool {
 impl VnodeWrite<'_> {
     /// Deletes `key` if it has expired and still has a value, and appends the delete's record. A
     /// cold key whose delete needs the value is recorded as missing and stays for now.
-    pub fn delete_if_expired(&mut self, key: &[u8], actor: Actor, out: &mut BytesMut) -> bool {
+    pub(crate) fn delete_if_expired(
+        &mut self,
+        key: &[u8],
+        actor: Actor,
+        out: &mut BytesMut,
+    ) -> bool {
         let reading = self.read();
         let Some(block) = reading.find(self.seed().hash_key(key), key) else { return false };
         if !is_alive(&block.encoding()) || reading.view_of(block).is_some() {
@@ -84,7 +89,7 @@ impl VnodeWrite<'_> {
     /// [expire](Self::expire_key) or [defer](Self::defer_expiry) each returned key.
     pub fn take_expired(&mut self, due: UnixMs, limit: usize) -> Vec<Vec<u8>> {
         // The next watermark comes later than that, so such keys need no further check before it.
-        self.take_expiring(due, limit, SLICE_MS, |_, _| ())
+        self.take_expiring(due, limit, SLICE_MS.get(), |_, _| ())
     }
 
     /// Like `take_expired`, and calls `on_expired` with each fully expired key and its expiry time.

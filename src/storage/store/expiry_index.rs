@@ -15,7 +15,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::time::UnixMs;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
 
 /// The narrowest slice, in milliseconds.
 const SLICE_MIN: u64 = 64;

@@ -4,9 +4,9 @@
 
 use bytes::BytesMut;
 
-use crate::base::id::Actor;
-use crate::base::time::Dot;
-use crate::value::mutation::Expire;
+use kvorum_base::id::Actor;
+use kvorum_base::time::Dot;
+use kvorum_value::mutation::Expire;
 
 use super::vnode_write::VnodeWrite;
 

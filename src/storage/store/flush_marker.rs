@@ -6,7 +6,7 @@
 //!                FLUSHALL    on every node. Later and concurrent writes survive, as with DEL.
 //! ```
 //!
-//! A marker is an ordinary key under a [name](crate::ring::database::flush_marker_key) that no
+//! A marker is an ordinary key under a [name](kvorum_ring::database::flush_marker_key) that no
 //! client can use, with a version vector as its value. So the log, replication, hints, anti-entropy
 //! and recovery carry it wherever it is needed, including to nodes that were unreachable. The GC
 //! watermark removes it once every replica has it.
@@ -15,18 +15,18 @@
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
-use tracing::error;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::{Actor, VnodeId};
-use crate::base::time::Dot;
-use crate::base::wire::Cursor;
-use crate::causality::context::CausalContext;
-use crate::ring::database::{Database, flush_marker_key, flush_marker_scope};
-use crate::value::entry::Entry;
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::record::Record;
-use crate::value::view::ViewValue;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::time::Dot;
+use kvorum_base::wire::Cursor;
+use kvorum_causality::context::CausalContext;
+use kvorum_ring::database::{Database, flush_marker_key, flush_marker_scope};
+use kvorum_runtime::error;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::record::Record;
+use kvorum_value::view::ViewValue;
 
 use super::Store;
 use super::accounting::{BlockStats, LastWrites};
@@ -295,7 +295,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Applies a record that was received or replayed, if its key is a flush marker.
-    pub(in crate::storage) fn apply_flush_marker(&mut self, key: &[u8], record: &Record<'_>) {
+    pub(crate) fn apply_flush_marker(&mut self, key: &[u8], record: &Record<'_>) {
         let Some(scope) = flush_marker_scope(key) else { return };
         for seen in marker_contexts(record) {
             self.clear_covered(scope, &seen);

@@ -1,6 +1,6 @@
 //! Memory footprints of blocks.
 
-use crate::value::paging::PAGED_SIZE_MIN;
+use kvorum_value::paging::PAGED_SIZE_MIN;
 
 /// A collection that is paged out keeps about one byte in memory for this many of its own.
 const PAGED_BYTES_PER_INDEX_BYTE: usize = 100;
@@ -10,21 +10,21 @@ pub(super) const BLOCK_ALIGN: usize = 16;
 
 /// The memory that a block takes, as the allocator counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::storage) struct Footprint {
+pub(crate) struct Footprint {
     /// Current bytes.
-    pub(in crate::storage) bytes: usize,
+    pub(crate) bytes: usize,
     /// Bytes if it were cold, where that is fewer.
-    pub(in crate::storage) min_bytes: usize,
+    pub(crate) min_bytes: usize,
 }
 
 impl Footprint {
     /// The sum of two footprints.
-    pub(in crate::storage) const fn plus(self, other: Footprint) -> Footprint {
+    pub(crate) const fn plus(self, other: Footprint) -> Footprint {
         Footprint { bytes: self.bytes + other.bytes, min_bytes: self.min_bytes + other.min_bytes }
     }
 
     /// Subtracts a footprint that is included in this one.
-    pub(in crate::storage) const fn without(self, other: Footprint) -> Footprint {
+    pub(crate) const fn without(self, other: Footprint) -> Footprint {
         Footprint { bytes: self.bytes - other.bytes, min_bytes: self.min_bytes - other.min_bytes }
     }
 }
@@ -32,7 +32,7 @@ impl Footprint {
 /// The memory that a block takes in addition to its large entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockOverhead {
-    pub(in crate::storage) bytes: usize,
+    pub(crate) bytes: usize,
     pub(super) cold_bytes: usize,
 }
 
@@ -40,7 +40,8 @@ impl BlockOverhead {
     /// The total footprint with an entry of this size and memory.
     pub(super) fn with(self, (size, memory): (usize, usize)) -> Footprint {
         let bytes = self.bytes + memory;
-        let index = if size >= PAGED_SIZE_MIN { size / PAGED_BYTES_PER_INDEX_BYTE } else { 0 };
+        let index =
+            if size >= PAGED_SIZE_MIN.get() { size / PAGED_BYTES_PER_INDEX_BYTE } else { 0 };
         Footprint { bytes, min_bytes: bytes.min(self.cold_bytes + index) }
     }
 }

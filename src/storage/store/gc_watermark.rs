@@ -1,6 +1,6 @@
 //! A vnode's GC watermark: tombstones and expired keys below it are garbage-collected.
 //!
-//! Every replica knows every write up to the watermark ([`crate::anti_entropy::gc_watermark`]
+//! Every replica knows every write up to the watermark ([`kvorum_anti_entropy::gc_watermark`]
 //! decides when that is so). A write below it that is not stored is therefore dead, and no
 //! tombstone is needed:
 //!
@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Tombstones wait in lists by deletion time, so the cost of purging is proportional to what is
-//! purged. While a member is away, [author watermarks](crate::causality::watermark) take over; a
+//! purged. While a member is away, [author watermarks](kvorum_causality::watermark) take over; a
 //! tombstone that they do not cover waits for the author that it lacks.
 //!
 //! **Expiry** is a delete that every replica knows about, because the expiry time is part of the
@@ -31,18 +31,19 @@ use std::{iter, mem};
 
 use smallvec::SmallVec;
 
-use crate::base::hash::PrehashedMap;
-use crate::base::id::{Actor, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::base::wire::WireError;
-use crate::causality::watermark::Watermark;
-use crate::ring::database::{Database, flush_marker_scope};
-use crate::storage::log::Log;
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::value::entry::Entry;
-use crate::value::expiry;
-use crate::value::plain_string::PlainString;
+use crate::log::Log;
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use kvorum_base::hash::PrehashedMap;
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::threshold::Threshold;
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_base::wire::WireError;
+use kvorum_causality::watermark::Watermark;
+use kvorum_ring::database::{Database, flush_marker_scope};
+use kvorum_value::entry::Entry;
+use kvorum_value::expiry;
+use kvorum_value::plain_string::PlainString;
 
 use super::Store;
 use super::accounting::decoded;
@@ -53,14 +54,14 @@ use super::vnode_write::{LoggableRecord, VnodeWrite};
 
 /// Width, in milliseconds, of the time slices that tombstones are listed in. Watermarks are at
 /// slice boundaries.
-pub const SLICE_MS: u64 = if cfg!(test) { 16 } else { 1_024 };
+pub(crate) const SLICE_MS: Threshold<u64> = Threshold { product: 1_024, tests: 16 };
 
 /// How long an expired key waits for the watermark. After that its coordinator deletes it, since a
 /// replica may be unreachable.
 const WATERMARK_TIMEOUT_MS: u64 = 10_000;
 
 /// Keys checked per lock acquisition.
-pub const CHECKS_PER_LOCK: usize = 512;
+pub(crate) const CHECKS_PER_LOCK: usize = 512;
 
 /// A vnode's GC watermark, and the keys that wait for it to rise.
 #[derive(Debug, Default)]
@@ -129,7 +130,7 @@ fn has_several_expiries(block: &Block) -> bool {
 impl VnodeGc {
     /// Records that a key has something to purge. `hlc` is the vnode's latest timestamp.
     pub(super) fn record_tombstone(&mut self, hash: u64, hlc: Hlc) {
-        let slice = self.tombstones.entry(hlc.ms().0 / SLICE_MS).or_default();
+        let slice = self.tombstones.entry(hlc.ms().0 / SLICE_MS.get()).or_default();
         if slice.last() != Some(&hash) {
             slice.push(hash);
         }
@@ -139,7 +140,7 @@ impl VnodeGc {
     fn slice_limits(&self) -> [u64; 2] {
         // An author watermark is its last write, which may be anywhere in a slice.
         let partial = u64::from(self.watermark.has_authors());
-        let slice_of = |hlc: Hlc| hlc.ms().0 / SLICE_MS;
+        let slice_of = |hlc: Hlc| hlc.ms().0 / SLICE_MS.get();
         [slice_of(self.watermark.hlc_max()) + partial, slice_of(self.watermark.common())]
     }
 
@@ -171,7 +172,7 @@ impl VnodeGc {
         uncovered.retain(|actor, UncoveredKeys { oldest, hashes }| {
             let is_due = *oldest <= actor.map_or(watermark.common(), |actor| watermark.of(actor));
             if is_due {
-                tombstones.entry(oldest.ms().0 / SLICE_MS).or_default().extend(hashes.keys());
+                tombstones.entry(oldest.ms().0 / SLICE_MS.get()).or_default().extend(hashes.keys());
             }
             !is_due
         });
@@ -189,20 +190,20 @@ impl VnodeGc {
 
     /// Takes an expired key that has waited too long for the watermark.
     pub(super) fn take_overdue(&mut self, now: UnixMs) -> Option<u64> {
-        let top = self.overdue_ms(now) / SLICE_MS;
+        let top = self.overdue_ms(now) / SLICE_MS.get();
         take_before(&mut self.expired, top)
     }
 
     /// Whether any expired key has waited too long for the watermark.
     pub(super) fn is_overdue(&self, now: UnixMs) -> bool {
         let first = self.expired.first_key_value();
-        first.is_some_and(|(&slice, _)| slice < self.overdue_ms(now) / SLICE_MS)
+        first.is_some_and(|(&slice, _)| slice < self.overdue_ms(now) / SLICE_MS.get())
     }
 
     /// The distinct hashes of keys that may have expired by `now` and wait for the watermark. Each
     /// uses up one of `budget`.
     pub(super) fn expired_hashes(&self, now: UnixMs, budget: &mut usize) -> Vec<u64> {
-        let due = self.expired.range(..=now.0 / SLICE_MS).flat_map(|(_, hashes)| hashes);
+        let due = self.expired.range(..=now.0 / SLICE_MS.get()).flat_map(|(_, hashes)| hashes);
         let mut hashes: Vec<u64> = due.copied().take(*budget).collect();
         *budget -= hashes.len();
         hashes.sort_unstable();
@@ -219,7 +220,7 @@ impl VnodeGc {
     fn waits_since(&self) -> Option<UnixMs> {
         let firsts =
             [&self.purging, &self.tombstones, &self.expired].map(BTreeMap::first_key_value);
-        let listed = firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS));
+        let listed = firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS.get()));
         listed.chain(self.uncovered.values().map(|keys| keys.oldest.ms())).min()
     }
 
@@ -272,7 +273,7 @@ impl VnodeWrite<'_> {
     /// owners have it, because it may be the only copy of the writes that it builds on.
     pub fn skip_watermark(&mut self, watermark: Hlc) {
         let gc = &mut self.vnode.gc;
-        gc.tombstones = gc.tombstones.split_off(&(watermark.ms().0 / SLICE_MS));
+        gc.tombstones = gc.tombstones.split_off(&(watermark.ms().0 / SLICE_MS.get()));
     }
 
     /// Whether a key that fully expires at `whole_expiry` can still be expected to be dropped by
@@ -288,12 +289,12 @@ impl VnodeWrite<'_> {
     /// [taken](Self::take_expired) again.
     pub(super) fn leave_to_watermark(&mut self, hash: u64, whole_expiry: Option<UnixMs>) {
         let Some(end) = whole_expiry else { return };
-        self.vnode.gc.expired.entry(end.0 / SLICE_MS).or_default().push(hash);
+        self.vnode.gc.expired.entry(end.0 / SLICE_MS.get()).or_default().push(hash);
     }
 
     /// Makes the keys that were left to the watermark and may expire after `since` due again.
     pub fn reindex_expired(&mut self, since: UnixMs) {
-        let recalled = self.vnode.gc.expired.split_off(&(since.0 / SLICE_MS));
+        let recalled = self.vnode.gc.expired.split_off(&(since.0 / SLICE_MS.get()));
         for hash in recalled.into_values().flatten() {
             self.vnode.expiry_index.add(hash, UnixMs(0), self.now);
         }
@@ -437,7 +438,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Applies the GC watermark frame at `position`.
-    pub(in crate::storage) fn replay_watermark(
+    pub(crate) fn replay_watermark(
         &mut self,
         position: LogPosition,
         payload: &[u8],
@@ -461,7 +462,7 @@ impl VnodeWrite<'_> {
 impl Store {
     /// Logs again those watermarks of a lane's vnodes whose frames are in segments up to `last`,
     /// before these are removed.
-    pub(in crate::storage) fn relocate_watermarks(&self, log: &Log, lane: usize, last: u32) {
+    pub(crate) fn relocate_watermarks(&self, log: &Log, lane: usize, last: u32) {
         for vnode in log.vnodes_of(lane) {
             self.write(vnode, UnixMs(0), |keys| keys.relocate_watermark(last));
         }
@@ -511,7 +512,7 @@ impl Store {
         self.write(vnode, UnixMs(0), |keys| keys.lower_watermark(Watermark::NONE));
     }
 
-    /// Records that writes up to this time may be on a [replaced](crate::membership::lineage) disk.
+    /// Records that writes up to this time may be on a [replaced](kvorum_membership::lineage) disk.
     pub fn set_forked_at(&self, forked_at: Hlc) {
         self.forked_at.store(forked_at.0, Ordering::Release);
     }

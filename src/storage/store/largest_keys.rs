@@ -2,10 +2,10 @@
 
 use std::cmp::Reverse;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::ring::database::{Database, flush_marker_scope};
-use crate::value::view::ValueKind;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_ring::database::{Database, flush_marker_scope};
+use kvorum_value::view::ValueKind;
 
 use super::Store;
 use super::block::{Block, Encoding};
@@ -19,7 +19,7 @@ pub struct SizedKey {
     /// Its stored name.
     pub key: Vec<u8>,
     /// Its type.
-    pub(crate) kind: ValueKind,
+    pub kind: ValueKind,
     /// The length of a string, or the encoded size of anything else.
     pub bytes: usize,
 }

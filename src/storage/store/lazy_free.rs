@@ -8,7 +8,7 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
-use crate::runtime::lock::Mutex;
+use kvorum_runtime::lock::Mutex;
 
 use super::Store;
 use super::shard_pair::Shard;

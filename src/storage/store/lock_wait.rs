@@ -20,11 +20,12 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::runtime::lock::{Condvar, Mutex, MutexGuard};
-use crate::runtime::task::block_in_place;
-use crate::runtime::thread;
-use crate::runtime::time::Instant;
+use kvorum_base::id::VnodeId;
+use kvorum_runtime::if_simulated;
+use kvorum_runtime::lock::{Condvar, Mutex, MutexGuard};
+use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::thread;
+use kvorum_runtime::time::Instant;
 
 use super::table::{TableReadGuard, TableWriteGuard};
 use super::{Store, VnodeState};
@@ -170,7 +171,7 @@ impl Store {
         attempt: impl FnMut() -> Option<T>,
         wait: impl Fn() -> T,
     ) -> T {
-        if_simulated!(crate::runtime::simulator::locks::retry(attempt));
+        if_simulated!(kvorum_runtime::simulator::locks::retry(attempt));
         self.lock_table_before_scripts(&wait).unwrap_or_else(|| wait_off_runtime(attempt, wait))
     }
 
@@ -185,7 +186,7 @@ impl Store {
         let RunningScripts { busy, ended, blocked_threads, .. } = &self.running_scripts;
         let is_busy = || busy.lock().iter().any(|held| held.lock().contains(&vnode));
         let try_once = || attempt().map(Some).or_else(|| is_busy().then_some(None));
-        if_simulated!(crate::runtime::simulator::locks::retry(try_once));
+        if_simulated!(kvorum_runtime::simulator::locks::retry(try_once));
         let try_later = || {
             self.lock_table_before_scripts(&wait).map(Some).or_else(|| {
                 ended.wait_until(&mut busy.lock(), Instant::after(RECHECK_INTERVAL));
@@ -224,7 +225,7 @@ impl Store {
         self.lock(&self.vnodes[vnode.index()])
     }
 
-    pub(in crate::storage) fn table_to_read(&self, vnode: VnodeId) -> TableReadGuard<'_> {
+    pub(crate) fn table_to_read(&self, vnode: VnodeId) -> TableReadGuard<'_> {
         let attempt = || self.map.try_read(vnode);
         attempt().unwrap_or_else(|| self.lock_table_contended(attempt, || self.map.read(vnode)))
     }
@@ -244,7 +245,10 @@ pub fn pause_for_locks() {
 /// Repeats the non-blocking `attempt` for a moment, and then calls the blocking `wait` while
 /// another thread runs this one's tasks.
 #[cold]
-pub fn wait_off_runtime<T>(mut attempt: impl FnMut() -> Option<T>, wait: impl FnOnce() -> T) -> T {
+pub(crate) fn wait_off_runtime<T>(
+    mut attempt: impl FnMut() -> Option<T>,
+    wait: impl FnOnce() -> T,
+) -> T {
     let started_at = Instant::now();
     while started_at.elapsed() < SPIN_MAX {
         if let Some(taken) = attempt() {
@@ -259,8 +263,8 @@ pub fn wait_off_runtime<T>(mut attempt: impl FnMut() -> Option<T>, wait: impl Fn
 mod tests {
     use std::sync::mpsc::channel;
 
-    use crate::base::hash::HashSeed;
-    use crate::base::time::UnixMs;
+    use kvorum_base::hash::HashSeed;
+    use kvorum_base::time::UnixMs;
 
     use super::*;
 

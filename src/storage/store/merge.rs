@@ -1,13 +1,13 @@
 //! Merges records from peers into a vnode, under its lock. See [`vnode_write`](super::vnode_write)
 //! for what is logged.
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::causality::context::CausalContext;
-use crate::causality::watermark::Watermark;
-use crate::storage::log::frame::FrameKind;
-use crate::value::gc::RecordCoverage;
-use crate::value::plain_string::{PlainMerge, merge_plain};
-use crate::value::record::Record;
+use crate::log::frame::FrameKind;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_causality::context::CausalContext;
+use kvorum_causality::watermark::Watermark;
+use kvorum_value::gc::RecordCoverage;
+use kvorum_value::plain_string::{PlainMerge, merge_plain};
+use kvorum_value::record::Record;
 
 use super::block::{Block, Encoding};
 use super::vnode_read::state_digest;
@@ -30,7 +30,7 @@ pub enum MergeOutcome {
 
 impl VnodeWrite<'_> {
     /// Merges a peer's record of `key`, which arrived as `bytes`, into the local state.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulation"))]
     pub fn merge(&mut self, key: &[u8], record: &Record<'_>, bytes: &[u8]) -> MergeOutcome {
         match self.merge_with_watermark(key, record, bytes, &Watermark::NONE) {
             MergeOutcome::Done | MergeOutcome::Changed => MergeOutcome::Done,

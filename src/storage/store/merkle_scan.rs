@@ -10,13 +10,13 @@
 
 use bytes::BytesMut;
 
-use crate::anti_entropy::key_list::{KeyDigest, KeyList, KeySpan};
-use crate::anti_entropy::merkle::{BUCKETS, BucketSet, MerkleTree, fold};
-use crate::anti_entropy::message::ExchangeScope;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::VnodeId;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::value::entry::Entry;
+use kvorum_anti_entropy::key_list::{KeyDigest, KeyList, KeySpan};
+use kvorum_anti_entropy::merkle::{BUCKETS, BucketSet, MerkleTree, fold};
+use kvorum_anti_entropy::message::ExchangeScope;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_value::entry::Entry;
 
 use super::Store;
 use super::accounting::decoded;
@@ -26,7 +26,7 @@ use super::table::PREFETCH_BATCH;
 use super::vnode_read::{VnodeRead, context_of, record_of, state_digest};
 
 /// Keys whose digests are computed per lock acquisition.
-pub const DIGESTS_PER_LOCK: usize = 8192;
+pub(crate) const DIGESTS_PER_LOCK: usize = 8192;
 
 /// Collections with fewer elements are sent whole when they differ.
 const RANGE_SYNC_LEN_MIN: usize = 1_000;
@@ -239,10 +239,10 @@ mod tests {
     use std::borrow::Cow;
     use std::collections::BTreeMap;
 
-    use crate::anti_entropy::merkle::bucket_of;
-    use crate::base::id::{Actor, Boot, NodeId};
-    use crate::value::mutation::{Expire, Mutation};
-    use crate::value::record;
+    use kvorum_anti_entropy::merkle::bucket_of;
+    use kvorum_base::id::{Actor, Boot, NodeId};
+    use kvorum_value::mutation::{Expire, Mutation};
+    use kvorum_value::record;
 
     use super::*;
 

@@ -51,15 +51,15 @@ pub mod eviction;
 pub mod expire;
 pub(super) mod expiry_index;
 mod fast_path;
-pub mod flush_marker;
+pub(crate) mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
 pub mod key_counts;
-pub mod largest_keys;
+pub(crate) mod largest_keys;
 mod lazy_free;
 pub mod lock_wait;
 pub mod merge;
-pub mod merkle_scan;
+pub(crate) mod merkle_scan;
 pub mod no_touch;
 pub mod off_lock_write;
 mod packed_change;
@@ -91,23 +91,24 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize,
 use bytes::BytesMut;
 use smallvec::{SmallVec, smallvec};
 
-use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
-use crate::base::branch_hint::cold_path;
-use crate::base::hash::{Digest, HashSeed, PrehashedMap};
-use crate::base::id::VnodeId;
-use crate::base::id::{Actor, NodeId};
-use crate::base::prefetch::prefetch;
-use crate::base::time::{Hlc, UnixMs};
-use crate::base::wire::WireWrite;
-use crate::ring::database::Database;
-use crate::ring::slot::vnode_capacity;
-use crate::runtime::lock::Mutex;
-use crate::storage::log::frame;
-use crate::value::context_token::TokenSigner;
-use crate::value::paging::PageStore;
-use crate::value::plain_string::PlainString;
-use crate::value::record::plain_size;
-use crate::value::view::ColdMisses;
+use crate::log::frame;
+use kvorum_anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::hash::{Digest, HashSeed, PrehashedMap};
+use kvorum_base::id::VnodeId;
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::prefetch::prefetch;
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_base::wire::WireWrite;
+use kvorum_ring::database::Database;
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_runtime::lock::Mutex;
+use kvorum_value::context_token::TokenSigner;
+use kvorum_value::paging::PageStore;
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::plain_size;
+use kvorum_value::view::ColdMisses;
 
 use super::log::frame::FrameKind;
 use super::log::position::LogPosition;
@@ -376,7 +377,7 @@ impl VnodeState {
     /// handed to the GC watermark, so it is indexed again.
     fn track_expiry(&mut self, hash: u64, old: Option<UnixMs>, new: Option<UnixMs>, now: UnixMs) {
         if let Some(at) = new
-            && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS)
+            && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS.get())
         {
             self.expiry_index.add(hash, at, self.hlc.ms());
             self.expiry_index.bound(self.key_count, self.hlc.ms());
@@ -536,7 +537,7 @@ impl Store {
     }
 
     /// Whether its keys may have siblings: not those of a `linear` group.
-    pub(crate) fn allows_siblings(&self) -> bool {
+    pub fn allows_siblings(&self) -> bool {
         !self.log.as_ref().is_some_and(|log| log.has_entries())
     }
 
@@ -896,10 +897,7 @@ impl Store {
     }
 
     /// Records that the log being replayed may lack frames of these vnodes.
-    pub(in crate::storage) fn record_missing_frames(
-        &self,
-        vnodes: impl IntoIterator<Item = VnodeId>,
-    ) {
+    pub(crate) fn record_missing_frames(&self, vnodes: impl IntoIterator<Item = VnodeId>) {
         for state in vnodes.into_iter().filter_map(|vnode| self.vnodes.get(vnode.index())) {
             state.lock().lacks_frames = true;
         }

@@ -13,17 +13,17 @@ use std::cell::Cell;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::{Actor, VnodeId};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::watermark::Watermark;
-use crate::value::apply::ApplyError;
-use crate::value::context_token::TokenSigner;
-use crate::value::entry::Entry;
-use crate::value::gc::RecordCoverage;
-use crate::value::mutation::{Mutation, PrebuiltCollection};
-use crate::value::record::{Record, encode_full_state};
-use crate::value::view::{KeyReader, KeyView};
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::watermark::Watermark;
+use kvorum_value::apply::ApplyError;
+use kvorum_value::context_token::TokenSigner;
+use kvorum_value::entry::Entry;
+use kvorum_value::gc::RecordCoverage;
+use kvorum_value::mutation::{Mutation, PrebuiltCollection};
+use kvorum_value::record::{Record, encode_full_state};
+use kvorum_value::view::{KeyReader, KeyView};
 
 use super::Store;
 use super::merge::MergeOutcome;

@@ -1,19 +1,20 @@
-//! Logs and stores what the [packed editor](crate::value::packed_editor) makes of a block. What it
+//! Logs and stores what the [packed editor](kvorum_value::packed_editor) makes of a block. What it
 //! declines goes to [`entry_change`](super::entry_change).
 
 use std::cell::RefCell;
 
 use bytes::BytesMut;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::time::{Dot, UnixMs};
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::value::mutation::Mutation;
-use crate::value::packed_editor::{PackedBuffers, PackedChange, PackedEditor};
-use crate::value::packed_entry::PackedEntry;
-use crate::value::record::{Record, encode_entry_bytes, encoded_size};
-use crate::value::view::ValueKind;
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::packed_editor::{PackedBuffers, PackedChange, PackedEditor};
+use kvorum_value::packed_entry::PackedEntry;
+use kvorum_value::record::{Record, encode_entry_bytes, encoded_size};
+use kvorum_value::view::ValueKind;
 
 use super::VnodeLog;
 use super::accounting::{BlockStats, ElementChange, LastWrites};

@@ -1,4 +1,4 @@
-//! The page file: holds the chunks of large collections that are [paged out](crate::value::paging).
+//! The page file: holds the chunks of large collections that are [paged out](kvorum_value::paging).
 //!
 //! It is created on first use and unlinked at once, so it ends with the process and is never
 //! synced. Space is allocated in extents of whole blocks, by best fit.
@@ -11,12 +11,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use tracing::error;
-
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::block_in_place;
-use crate::storage::log::disk::{Disk, DiskFile, remove_if_exists};
-use crate::value::paging::{PageId, PageStore};
+use crate::log::disk::{Disk, DiskFile, remove_if_exists};
+use kvorum_runtime::error;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::block_in_place;
+use kvorum_value::paging::{PageId, PageStore};
 
 /// The unit of allocation. A write of part of a block would have to read it first.
 const BLOCK_SIZE: u64 = 4 << 10;
@@ -84,7 +83,7 @@ impl ExtentAllocator {
 
 /// The page store of a key store.
 #[derive(Debug)]
-pub(in crate::storage) struct PageFile {
+pub(crate) struct PageFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     file: OnceLock<Arc<dyn DiskFile>>,
@@ -122,7 +121,7 @@ impl PageFile {
 
     /// Returns some of the free space at the file's end to the file system. Returns whether there
     /// may be more. Blocks on the disk.
-    pub(in crate::storage) fn shrink(&self) -> bool {
+    pub(crate) fn shrink(&self) -> bool {
         let mut extents = self.extents.lock();
         let len = extents.file_len.saturating_sub(SHRINK_STEP).max(extents.end);
         let is_worthwhile = len == 0 || extents.file_len - len == SHRINK_STEP;

@@ -20,12 +20,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::BytesMut;
 use hashbrown::HashTable;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
-use crate::storage::log::{Log, PinnedFrame};
-use crate::value::entry::Entry;
-use crate::value::record::{self, Record};
+use crate::log::{Log, PinnedFrame};
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_runtime::lock::Mutex;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::{self, Record};
 
 use super::Store;
 use super::block::{Block, TAGS, tag_of};

@@ -19,8 +19,8 @@ use dashmap::SharedValue;
 use hashbrown::raw::{Bucket, RawTable};
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::base::prefetch::prefetch;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::prefetch::prefetch;
 
 use super::block::Block;
 use super::footprint::size_class;

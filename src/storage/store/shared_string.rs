@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
-use crate::value::compressed::PackedBytes;
-use crate::value::entry::Entry;
-use crate::value::plain_string::PlainString;
-use crate::value::register::PackedBuf;
-use crate::value::string_patch::PATCHED_SIZE_MIN;
+use kvorum_base::threshold::Threshold;
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::entry::Entry;
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::register::PackedBuf;
+use kvorum_value::string_patch::PATCHED_SIZE_MIN;
 
 use super::accounting::BlockStats;
 use super::block::{Block, Encoding};
@@ -14,7 +15,8 @@ use super::cold_read::block_of;
 use super::vnode_write::VnodeWrite;
 
 /// A shorter string is copied.
-const SHARED_SIZE_MIN: usize = if cfg!(test) { PATCHED_SIZE_MIN + 1 } else { 1 << 20 };
+const SHARED_SIZE_MIN: Threshold =
+    Threshold { product: 1 << 20, tests: PATCHED_SIZE_MIN.tests + 1 };
 
 /// The block of a plain string, as the owner of its value.
 struct StringOwner(Block);
@@ -28,7 +30,7 @@ impl AsRef<[u8]> for StringOwner {
 /// The block's string, if it is plain and too long to be copied.
 pub(super) fn long_plain(block: &Block) -> Option<PlainString<'_>> {
     match block.encoding() {
-        Encoding::Plain(plain) if plain.value.bytes.len() >= SHARED_SIZE_MIN => Some(plain),
+        Encoding::Plain(plain) if plain.value.bytes.len() >= SHARED_SIZE_MIN.get() => Some(plain),
         _ => None,
     }
 }

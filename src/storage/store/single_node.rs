@@ -11,11 +11,11 @@ use std::sync::atomic::Ordering;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::time::{Dot, UnixMs};
-use crate::value::compressed::PackedBytes;
-use crate::value::mutation::Expire;
-use crate::value::number::parse_strict_integer;
-use crate::value::view::KeyReader;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::mutation::Expire;
+use kvorum_value::number::parse_strict_integer;
+use kvorum_value::view::KeyReader;
 
 use super::Store;
 use super::block::{Block, Encoding};
@@ -93,11 +93,11 @@ impl VnodeWrite<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::hash::HashSeed;
-    use crate::base::id::{Actor, VnodeId};
-    use crate::base::time::UnixMs;
-    use crate::value::mutation::{Amount, Mutation};
-    use crate::value::view::KeyReader;
+    use kvorum_base::hash::HashSeed;
+    use kvorum_base::id::{Actor, VnodeId};
+    use kvorum_base::time::UnixMs;
+    use kvorum_value::mutation::{Amount, Mutation};
+    use kvorum_value::view::KeyReader;
 
     use super::*;
 

@@ -18,15 +18,15 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::value::entry::Entry;
-use crate::value::paging::PageSweep;
-use crate::value::view::ValueKind;
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
+use kvorum_value::entry::Entry;
+use kvorum_value::paging::PageSweep;
+use kvorum_value::view::ValueKind;
 
 use super::access_table::AccessTable;
 use super::accounting::{BlockStats, decoded};
@@ -101,7 +101,7 @@ const BUDGET_UNREACHABLE: usize = usize::MAX / 2;
 
 /// The memory budget and the state of the CLOCK sweep.
 #[derive(Debug, Default)]
-pub(in crate::storage) struct SpillState {
+pub(crate) struct SpillState {
     budget: AtomicUsize,
     /// Whether a budget was ever set.
     had_budget: AtomicBool,
@@ -123,7 +123,7 @@ pub(in crate::storage) struct SpillState {
     pub(super) accesses: AccessTable,
     /// Buckets visited so far.
     #[cfg(test)]
-    pub(in crate::storage) scanned: AtomicUsize,
+    pub(crate) scanned: AtomicUsize,
     spilled: AtomicU64,
     pub(super) loaded: AtomicU64,
 }
@@ -164,7 +164,7 @@ impl SpillState {
     }
 
     /// The budget in bytes; 0 if unlimited.
-    pub(in crate::storage) fn budget(&self) -> usize {
+    pub(crate) fn budget(&self) -> usize {
         self.budget.load(Ordering::Acquire)
     }
 }
@@ -211,13 +211,13 @@ impl Store {
 
     /// Whether slots hold generation tags. A memory budget takes over those bits permanently. Under
     /// a vnode's lock, the answer is reliable for that vnode's keys.
-    pub(in crate::storage) fn tracks_generations(&self) -> bool {
+    pub(crate) fn tracks_generations(&self) -> bool {
         !self.sweep.had_budget.load(Ordering::Relaxed)
     }
 
     /// The current limit for blocks and tables, in bytes; 0 if unlimited.
     #[cfg(test)]
-    pub(in crate::storage) fn memory_limit(&self) -> usize {
+    pub(crate) fn memory_limit(&self) -> usize {
         self.spill_limit()
     }
 

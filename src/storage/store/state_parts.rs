@@ -1,4 +1,4 @@
-//! Logs the state of a very large collection in [parts](crate::value::state_part), and replays it.
+//! Logs the state of a very large collection in [parts](kvorum_value::state_part), and replays it.
 //!
 //! ```text
 //!  locked     snapshot ──── its changes are captured from now on ──────────────┐
@@ -16,17 +16,17 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::base::wire::WireError;
-use crate::causality::watermark::Watermark;
-use crate::runtime::lock::{Mutex, MutexGuard};
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::{CommitPoint, Log};
-use crate::value::entry::Entry;
-use crate::value::paging::{MemoryCap, PageQueue, PageStore};
-use crate::value::state_part::{PartAssembly, PartEncoder, StatePart};
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use crate::log::{CommitPoint, Log};
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::WireError;
+use kvorum_causality::watermark::Watermark;
+use kvorum_runtime::lock::{Mutex, MutexGuard};
+use kvorum_value::entry::Entry;
+use kvorum_value::paging::{MemoryCap, PageQueue, PageStore};
+use kvorum_value::state_part::{PartAssembly, PartEncoder, StatePart};
 
 use super::merge::MergeOutcome;
 use super::vnode_write::VnodeWrite;
@@ -189,7 +189,7 @@ impl VnodeLog<'_> {
 
     /// Appends a state in parts without releasing the lock, and returns the position of the first.
     /// Only for rare paths.
-    pub(in crate::storage) fn append_in_parts(self, key: &[u8], entry: &Entry) -> LogPosition {
+    pub(crate) fn append_in_parts(self, key: &[u8], entry: &Entry) -> LogPosition {
         let (mut encoder, mut part, mut first) = (PartEncoder::new(key), Vec::new(), None);
         while encoder.encode_elements(entry, &mut part) {
             first.get_or_insert(self.append_part(&part));
@@ -204,7 +204,7 @@ impl VnodeLog<'_> {
 
 impl Store {
     /// Waits until no state is being built off-lock, and lets none begin.
-    pub(in crate::storage) fn lock_off_lock_states(&self) -> MutexGuard<'_, ()> {
+    pub(crate) fn lock_off_lock_states(&self) -> MutexGuard<'_, ()> {
         self.parts.off_lock.lock()
     }
 
@@ -218,11 +218,7 @@ impl Store {
 
     /// Logs the state of `key` again, in parts, and returns the bytes logged: 0 if the key was
     /// replaced meanwhile. Blocks on the disk.
-    pub(in crate::storage) fn rewrite_in_parts(
-        &self,
-        vnode: VnodeId,
-        key: &[u8],
-    ) -> io::Result<usize> {
+    pub(crate) fn rewrite_in_parts(&self, vnode: VnodeId, key: &[u8]) -> io::Result<usize> {
         let Some((rewrite, mut entry)) = PartRewrite::begin(self, vnode, key)? else {
             return Ok(0);
         };
@@ -299,7 +295,7 @@ impl Store {
     }
 
     /// Drops the states that the log has only the first parts of.
-    pub(in crate::storage) fn drop_incomplete_states(&self) {
+    pub(crate) fn drop_incomplete_states(&self) {
         self.parts.replayed.lock().clear();
     }
 }
@@ -332,7 +328,7 @@ impl VnodeWrite<'_> {
 
     /// Replays the part at `position`. One whose predecessors are missing is skipped: they were
     /// compacted away, or their loss is reported as corruption.
-    pub(in crate::storage) fn replay_part(
+    pub(crate) fn replay_part(
         &mut self,
         position: LogPosition,
         payload: &[u8],

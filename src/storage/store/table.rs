@@ -23,9 +23,10 @@ use std::ops::{Deref, DerefMut, Range};
 use dashmap::{DashMap, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::VnodeId;
-use crate::base::prefetch::prefetch;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::VnodeId;
+use kvorum_base::prefetch::prefetch;
+use kvorum_base::threshold::Threshold;
 
 use super::block::{Block, TAGS, tag_of};
 use super::shard_pair::{STAGGER_STEPS, Shard, ShardPair, TableSlot, rehash};
@@ -34,7 +35,7 @@ use super::shard_pair::{STAGGER_STEPS, Shard, ShardPair, TableSlot, rehash};
 pub(super) const PREFETCH_BATCH: usize = 32;
 
 /// A table with this many keys is split instead of growing: a few milliseconds of rehashing.
-const SPLIT_KEYS_MIN: usize = if cfg!(test) { 6_000 } else { 48_000 };
+const SPLIT_KEYS_MIN: Threshold = Threshold { product: 48_000, tests: 6_000 };
 
 /// A pair is sparse if it has more than this many buckets, and more than `SPARSE_FACTOR` per key.
 const SHRINK_BUCKETS_MIN: usize = 64;
@@ -66,7 +67,7 @@ impl Partition {
 
 /// What a table has besides the map's shards.
 #[derive(Default)]
-pub(in crate::storage) struct TableState {
+pub(crate) struct TableState {
     vnode_index: usize,
     /// Empty unless the table is split.
     partitions: Vec<Partition>,
@@ -104,7 +105,7 @@ impl TableState {
 
 /// How far a scan has got that releases the lock between its steps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::storage) struct TableCursor {
+pub(crate) struct TableCursor {
     partition: usize,
     /// The next bucket within that partition, at this version of the table.
     bucket: usize,
@@ -173,17 +174,17 @@ impl VnodeTables {
 }
 
 /// A guard of a vnode's lock.
-pub(in crate::storage) struct TableGuard<'a, G> {
+pub(crate) struct TableGuard<'a, G> {
     main: G,
     annex: &'a RwLock<Shard>,
     state: &'a RwLock<TableState>,
 }
 
-pub(in crate::storage) type TableReadGuard<'a> = TableGuard<'a, RwLockReadGuard<'a, Shard>>;
+pub(crate) type TableReadGuard<'a> = TableGuard<'a, RwLockReadGuard<'a, Shard>>;
 pub(super) type TableWriteGuard<'a> = TableGuard<'a, RwLockWriteGuard<'a, Shard>>;
 
 impl<G: Deref<Target = Shard>> TableGuard<'_, G> {
-    pub(in crate::storage) fn table(&self) -> TableRef<'_> {
+    pub(crate) fn table(&self) -> TableRef<'_> {
         // SAFETY: the lock that guards both is held for as long as `self` is borrowed.
         let (annex, state) = unsafe { (&*self.annex.data_ptr(), &*self.state.data_ptr()) };
         VnodeTable { unsplit: ShardPair([&self.main, annex]), state }
@@ -200,18 +201,18 @@ impl<G: DerefMut<Target = Shard>> TableGuard<'_, G> {
 
 /// A borrowed table of a vnode.
 #[derive(Clone, Copy)]
-pub(in crate::storage) struct VnodeTable<S, T> {
+pub(crate) struct VnodeTable<S, T> {
     unsplit: ShardPair<S>,
     state: T,
 }
 
-pub(in crate::storage) type TableRef<'a> = VnodeTable<&'a Shard, &'a TableState>;
-pub(in crate::storage) type TableMut<'a> = VnodeTable<&'a mut Shard, &'a mut TableState>;
+pub(crate) type TableRef<'a> = VnodeTable<&'a Shard, &'a TableState>;
+pub(crate) type TableMut<'a> = VnodeTable<&'a mut Shard, &'a mut TableState>;
 
 impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
     /// A read-only view of the table.
     #[inline]
-    pub(in crate::storage) fn read(&self) -> TableRef<'_> {
+    pub(crate) fn read(&self) -> TableRef<'_> {
         let [main, annex] = &self.unsplit.0;
         VnodeTable { unsplit: ShardPair([main, annex]), state: &self.state }
     }
@@ -227,23 +228,23 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
     }
 
     /// Number of blocks.
-    pub(in crate::storage) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.unsplit.len() + self.state.len
     }
 
-    pub(in crate::storage) fn buckets(&self) -> usize {
+    pub(crate) fn buckets(&self) -> usize {
         self.unsplit.buckets() + self.state.buckets
     }
 
     /// The buckets in which the blocks with these tags are.
-    pub(in crate::storage) fn buckets_of_tags(&self, tags: Range<usize>) -> Range<usize> {
+    pub(crate) fn buckets_of_tags(&self, tags: Range<usize>) -> Range<usize> {
         let first_of = |tag: usize| self.state.partitions.get(tag).map(|it| it.first_bucket);
         first_of(tags.start).unwrap_or(0)..first_of(tags.end).unwrap_or(self.buckets())
     }
 
     /// Up to `count` buckets from `cursor` on, and the cursor of the rest. What was rehashed
     /// meanwhile begins again, so a scan misses no block that stays in the table.
-    pub(in crate::storage) fn next_buckets(
+    pub(crate) fn next_buckets(
         &self,
         cursor: TableCursor,
         count: usize,
@@ -281,7 +282,7 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
     }
 
     /// All blocks, in no particular order.
-    pub(in crate::storage) fn blocks(&self) -> impl Iterator<Item = &Block> {
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = &Block> {
         self.pairs(|_| true).flat_map(ShardPair::blocks)
     }
 
@@ -309,7 +310,7 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
 
     /// Writes those of `buckets` whose blocks are `wanted` to the front of `found`, and returns
     /// their count. `wanted` must only read the slot, not the block.
-    pub(in crate::storage) fn filter_buckets(
+    pub(crate) fn filter_buckets(
         &self,
         buckets: Range<usize>,
         wanted: impl Fn(&Block) -> bool,
@@ -326,7 +327,7 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
     }
 
     /// Bytes allocated for its slots.
-    pub(in crate::storage) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         let slots: usize = self.pairs(|_| true).map(|pair| pair.size()).sum();
         slots + size_of_val(&self.state.partitions[..])
     }
@@ -388,7 +389,7 @@ impl<'a> TableRef<'a> {
 
     /// The block of `key`, whose hash is `hash`.
     #[inline]
-    pub(in crate::storage) fn find(self, hash: u64, key: &[u8]) -> Option<&'a Block> {
+    pub(crate) fn find(self, hash: u64, key: &[u8]) -> Option<&'a Block> {
         self.pair_of(hash).find(hash, key)
     }
 }
@@ -417,7 +418,7 @@ impl TableMut<'_> {
 
     /// The block of `key`, in order to change only where or how its value is stored.
     #[inline]
-    pub(in crate::storage) fn find_to_move(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
+    pub(crate) fn find_to_move(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
         self.pair_mut(self.partition_of(hash)).find_mut(hash, key)
     }
 
@@ -433,7 +434,7 @@ impl TableMut<'_> {
 
     /// The block in the bucket `at`, if there is one.
     #[inline]
-    pub(in crate::storage) fn block_at(&mut self, at: usize) -> Option<&mut Block> {
+    pub(crate) fn block_at(&mut self, at: usize) -> Option<&mut Block> {
         let partition = self.state.partition_at(at);
         let first = partition.map_or(0, |index| self.state.partitions[index].first_bucket);
         self.pair_mut(partition).block_at(at - first)
@@ -442,7 +443,7 @@ impl TableMut<'_> {
     /// Inserts a block whose key is not in the table. Returns whether anything was rehashed.
     pub(super) fn insert(&mut self, seed: HashSeed, hash: u64, block: Block) -> bool {
         let (keys, vnode_index) = (self.unsplit.len(), self.state.vnode_index);
-        let must_split = keys >= SPLIT_KEYS_MIN && self.unsplit.is_full(vnode_index);
+        let must_split = keys >= SPLIT_KEYS_MIN.get() && self.unsplit.is_full(vnode_index);
         if must_split {
             self.rebuild(seed, keys);
         }
@@ -460,7 +461,7 @@ impl TableMut<'_> {
 
     /// Grows the table to fit `keys` keys.
     pub(super) fn reserve(&mut self, seed: HashSeed, keys: usize) {
-        if keys >= SPLIT_KEYS_MIN && !self.is_split() {
+        if keys >= SPLIT_KEYS_MIN.get() && !self.is_split() {
             return self.rebuild(seed, keys);
         }
         let each = if self.is_split() { keys.div_ceil(TAGS) } else { keys };
@@ -469,7 +470,7 @@ impl TableMut<'_> {
 
     /// Shrinks the table to fit its keys.
     pub(super) fn fit(&mut self, seed: HashSeed) {
-        if self.is_split() && self.len() < SPLIT_KEYS_MIN {
+        if self.is_split() && self.len() < SPLIT_KEYS_MIN.get() {
             return self.rebuild(seed, self.len());
         }
         self.resize_pairs(&mut |pair, number| pair.shrink_to(seed, number, 0));
@@ -478,13 +479,13 @@ impl TableMut<'_> {
     /// Shrinks what is nearly empty, as far as one step allows. Returns whether it shrank anything.
     pub(super) fn shrink_if_sparse(&mut self, seed: HashSeed) -> bool {
         let (version, mut buckets) = (self.state.version, 0);
-        if self.is_split() && self.len() < SPLIT_KEYS_MIN / SPARSE_FACTOR {
+        if self.is_split() && self.len() < SPLIT_KEYS_MIN.get() / SPARSE_FACTOR {
             self.rebuild(seed, 2 * self.len());
         }
         self.resize_pairs(&mut |pair, number| {
             let is_due = pair.buckets() > SHRINK_BUCKETS_MIN
                 && pair.len() < pair.buckets() / SPARSE_FACTOR
-                && buckets < SPLIT_KEYS_MIN * SPARSE_FACTOR;
+                && buckets < SPLIT_KEYS_MIN.get() * SPARSE_FACTOR;
             buckets += if is_due { pair.buckets() } else { 0 };
             is_due && pair.shrink_to(seed, number, 2 * pair.len())
         });
@@ -515,7 +516,7 @@ impl TableMut<'_> {
     #[cold]
     fn rebuild(&mut self, seed: HashSeed, keys: usize) {
         let old = self.take();
-        if keys >= SPLIT_KEYS_MIN {
+        if keys >= SPLIT_KEYS_MIN.get() {
             self.state.partitions.resize_with(TAGS, Partition::default);
         }
         self.reserve(seed, keys);
@@ -525,7 +526,7 @@ impl TableMut<'_> {
 
 /// Prefetches the start of a block.
 #[inline]
-pub(in crate::storage) fn prefetch_start(block: &Block) {
+pub(crate) fn prefetch_start(block: &Block) {
     prefetch_from(block.start().as_ptr());
 }
 

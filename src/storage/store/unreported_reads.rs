@@ -6,9 +6,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
 
 use super::Store;
 

@@ -9,21 +9,22 @@ use std::ops::Range;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::{Actor, NodeId};
-use crate::base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
-use crate::base::time::{Hlc, UnixMs};
-use crate::base::wire::Cursor;
-use crate::causality::context::CausalContext;
-use crate::causality::context::VersionVector;
-use crate::causality::summary::{EntrySummary, ObservedEntry};
-use crate::storage::log::frame::STATE_SIZE_MAX;
-use crate::value::context_token::TokenSigner;
-use crate::value::encoded_view::view_encoded;
-use crate::value::entry::Entry;
-use crate::value::packed_entry::PackedEntry;
-use crate::value::record::{encode_entry, encode_entry_bytes, encode_plain};
-use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
+use crate::log::frame::STATE_SIZE_MAX;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_base::wire::Cursor;
+use kvorum_causality::context::CausalContext;
+use kvorum_causality::context::VersionVector;
+use kvorum_causality::summary::{EntrySummary, ObservedEntry};
+use kvorum_value::context_token::TokenSigner;
+use kvorum_value::encoded_view::view_encoded;
+use kvorum_value::entry::Entry;
+use kvorum_value::packed_entry::PackedEntry;
+use kvorum_value::record::{encode_entry, encode_entry_bytes, encode_plain};
+use kvorum_value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
 
 use super::Store;
 use super::access_table::AccessTable;
@@ -34,8 +35,8 @@ use super::table::TableRef;
 
 /// Read access to one vnode, under its lock.
 pub struct VnodeRead<'a> {
-    pub(in crate::storage) table: TableRef<'a>,
-    pub(in crate::storage) seed: HashSeed,
+    pub(crate) table: TableRef<'a>,
+    pub(crate) seed: HashSeed,
     pub(super) store: &'a Store,
     pub(super) now: UnixMs,
     /// Whether accesses are recorded for the CLOCK sweep in `cooling`.
@@ -102,7 +103,7 @@ impl KeyReader for VnodeRead<'_> {
 }
 
 impl<'a> VnodeRead<'a> {
-    pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&'a Block> {
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<&'a Block> {
         self.table.find(hash, key)
     }
 
@@ -423,12 +424,12 @@ fn field_expiry_of(block: &Block) -> Option<UnixMs> {
 
 /// Whether a block's full state can be logged. No command makes the siblings of a string too large
 /// for a frame, but concurrent writes on several replicas can.
-pub(in crate::storage) fn fits_frame(block: &Block) -> bool {
-    block.large_ref().is_none_or(|entry| entry.largest_record_size() <= STATE_SIZE_MAX)
+pub(crate) fn fits_frame(block: &Block) -> bool {
+    block.large_ref().is_none_or(|entry| entry.largest_record_size() <= STATE_SIZE_MAX.get())
 }
 
 /// Appends the record of a block's full state. Returns `false` if the block is cold.
-pub(in crate::storage) fn record_of(block: &Block, out: &mut BytesMut) -> bool {
+pub(crate) fn record_of(block: &Block, out: &mut BytesMut) -> bool {
     match block.encoding() {
         Encoding::Plain(plain) => encode_plain(out, block.key(), &plain),
         Encoding::Entry(bytes) => encode_entry_bytes(out, block.key(), bytes),

@@ -7,10 +7,10 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
-use crate::value::view::ColdMisses;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
+use kvorum_value::view::ColdMisses;
 
 use super::Store;
 use super::lock_wait::SPIN_MAX;

@@ -19,26 +19,27 @@ use std::cell::Cell;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::{Actor, NodeId};
-use crate::base::limits::WHOLE_COLLECTION_SIZE_MAX;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::context::VersionVector;
-use crate::ring::database::{Database, flush_marker_scope};
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::value::apply::{ApplyError, Delta};
-use crate::value::compressed::{PackedBytes, pack};
-use crate::value::context_token::TokenSigner;
-use crate::value::editor::Editor;
-use crate::value::entry::Entry;
-use crate::value::gc::RecordCoverage;
-use crate::value::mutation::{Amount, EditBatch, Expire, Mutation};
-use crate::value::packed_entry::PackedEntry;
-use crate::value::plain_string::{PlainString, expire_after, write_count_after_set};
-use crate::value::record::{LARGE_RECORD_SIZE, encode_delta, encode_full_state, encode_plain};
-use crate::value::view::{ColdMisses, KeyReader, KeyView};
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_causality::context::VersionVector;
+use kvorum_ring::database::{Database, flush_marker_scope};
+use kvorum_value::apply::{ApplyError, Delta};
+use kvorum_value::compressed::{PackedBytes, pack};
+use kvorum_value::context_token::TokenSigner;
+use kvorum_value::editor::Editor;
+use kvorum_value::entry::Entry;
+use kvorum_value::gc::RecordCoverage;
+use kvorum_value::mutation::{Amount, EditBatch, Expire, Mutation};
+use kvorum_value::packed_entry::PackedEntry;
+use kvorum_value::plain_string::{PlainString, expire_after, write_count_after_set};
+use kvorum_value::record::{LARGE_RECORD_SIZE, encode_delta, encode_full_state, encode_plain};
+use kvorum_value::view::{ColdMisses, KeyReader, KeyView};
 
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding, Generation};
@@ -52,10 +53,10 @@ use super::{Store, VnodeLog, VnodeState};
 
 /// Read and write access to one vnode, under its exclusive lock.
 pub struct VnodeWrite<'a> {
-    pub(in crate::storage) table: TableMut<'a>,
-    pub(in crate::storage) vnode: &'a mut VnodeState,
-    pub(in crate::storage) store: &'a Store,
-    pub(in crate::storage) journal: VnodeLog<'a>,
+    pub(crate) table: TableMut<'a>,
+    pub(crate) vnode: &'a mut VnodeState,
+    pub(crate) store: &'a Store,
+    pub(crate) journal: VnodeLog<'a>,
     /// Whether there is a memory budget: accesses are then recorded, and new blocks store their log
     /// position.
     pub(super) tracks_access: bool,
@@ -258,18 +259,18 @@ impl VnodeWrite<'_> {
         !self.missing.is_empty()
     }
 
-    pub(in crate::storage) fn seed(&self) -> HashSeed {
+    pub(crate) fn seed(&self) -> HashSeed {
         self.store.seed()
     }
 
     /// The generation to [tag](Block::set_generation) a block with whose State frame is appended
     /// now.
-    pub(in crate::storage) fn generation(&self) -> Option<Generation> {
+    pub(crate) fn generation(&self) -> Option<Generation> {
         (!self.tracks_access).then_some(self.vnode.generation)
     }
 
     #[inline]
-    pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&Block> {
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<&Block> {
         self.table.read().find(hash, key)
     }
 
@@ -500,7 +501,7 @@ impl VnodeWrite<'_> {
     /// value. A large block's entry is moved out of it and out of the counters, so the block is
     /// empty until the entry is [put back](Self::put_back) or stored again, or the block is
     /// [released](Self::release).
-    pub(in crate::storage) fn take_entry(&mut self, hash: u64, key: &[u8]) -> Entry {
+    pub(crate) fn take_entry(&mut self, hash: u64, key: &[u8]) -> Entry {
         let seed = self.seed();
         let found = self.table.find_mut(hash, key, &mut self.vnode.scans);
         let Some(block) = found else { return Entry::new() };
@@ -529,7 +530,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Removes an emptied large block that is about to be replaced.
-    pub(in crate::storage) fn release(&mut self, hash: u64, key: &[u8]) {
+    pub(crate) fn release(&mut self, hash: u64, key: &[u8]) {
         let is_large = |block: &&Block| matches!(block.encoding(), Encoding::Large(_));
         if self.find(hash, key).filter(is_large).is_some() {
             self.remove(hash, key);
@@ -538,7 +539,7 @@ impl VnodeWrite<'_> {
 
     /// Stores a large entry, in place if the key has a large block. For `base` and `no_deltas`, see
     /// [`Block::entry`].
-    pub(in crate::storage) fn store_large(
+    pub(crate) fn store_large(
         &mut self,
         hash: u64,
         key: &[u8],
@@ -566,7 +567,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Stores a plain string whose State frame is at `position`.
-    pub(in crate::storage) fn store_plain(
+    pub(crate) fn store_plain(
         &mut self,
         hash: u64,
         key: &[u8],
@@ -610,7 +611,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Stores an encoded entry. For `base` and `no_deltas`, see [`Block::entry`].
-    pub(in crate::storage) fn store_entry(
+    pub(crate) fn store_entry(
         &mut self,
         hash: u64,
         key: &[u8],
@@ -626,13 +627,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Inserts or replaces the key's block. `new` has the statistics of `fresh`.
-    pub(in crate::storage) fn store(
-        &mut self,
-        hash: u64,
-        key: &[u8],
-        fresh: Block,
-        new: &BlockStats,
-    ) {
+    pub(crate) fn store(&mut self, hash: u64, key: &[u8], fresh: Block, new: &BlockStats) {
         let (seed, tracks_access) = (self.seed(), self.tracks_access);
         let old = match self.table.find_mut(hash, key, &mut self.vnode.scans) {
             Some(block) => {
@@ -712,7 +707,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Removes a key from memory, and returns whether it existed.
-    pub(in crate::storage) fn remove(&mut self, hash: u64, key: &[u8]) -> bool {
+    pub(crate) fn remove(&mut self, hash: u64, key: &[u8]) -> bool {
         self.forget_flush_marker(key);
         self.take_block(hash, key).is_some()
     }
@@ -791,7 +786,7 @@ impl VnodeWrite<'_> {
 
     /// Removes all keys from memory, for the frame at `position`. This takes constant time, unless a
     /// backup has yet to read them.
-    pub(in crate::storage) fn clear(&mut self, position: LogPosition) {
+    pub(crate) fn clear(&mut self, position: LogPosition) {
         if self.vnode.scans.is_any() {
             let (seed, scans) = (self.seed(), &mut self.vnode.scans);
             self.table.visit_blocks(|_| true, |it| scans.on_removed(seed.hash_key(it.key()), it));

@@ -4,8 +4,8 @@
 //! Invariant: while a key has the same ticket, it has had no value in this store. Tickets are in
 //! memory only. Losing one, or asking another replica, can only abort a transaction.
 
-use crate::base::hash::PrehashedMap;
-use crate::base::time::UnixMs;
+use kvorum_base::hash::PrehashedMap;
+use kvorum_base::time::UnixMs;
 
 use super::vnode_write::VnodeWrite;
 

@@ -14,25 +14,25 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::hash::Digest;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::load::{self, RecoveryProgress, RecoveryReport, recover};
-use crate::storage::log::disk::Disk;
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::scan::{FrameScanner, LaneIdentity, ScanItem};
-use crate::storage::log::segment::{lane_dir, segment_name, segment_number};
-use crate::storage::log::tests::sim_disk::{PowerCut, SimDisk};
-use crate::storage::log::{CommitPoint, Log, LogLayout, Options};
-use crate::storage::node_state::LastShutdown;
-use crate::storage::store::Store;
-use crate::storage::store::merge::MergeOutcome;
-use crate::value::compressed::PackedBytes;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::plain_string::PlainString;
-use crate::value::record::{self, Record, encode_full_state, encode_plain};
+use crate::load::{self, RecoveryProgress, RecoveryReport, recover};
+use crate::log::disk::Disk;
+use crate::log::frame::FrameKind;
+use crate::log::scan::{FrameScanner, LaneIdentity, ScanItem};
+use crate::log::segment::{lane_dir, segment_name, segment_number};
+use crate::log::tests::sim_disk::{PowerCut, SimDisk};
+use crate::log::{CommitPoint, Log, LogLayout, Options};
+use crate::node_state::LastShutdown;
+use crate::store::Store;
+use crate::store::merge::MergeOutcome;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::{self, Record, encode_full_state, encode_plain};
 
 use super::recovery::{CLEAN, CRASHED, KILLED, LAYOUT, State, change, state_of, store};
 

@@ -5,14 +5,12 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use proptest::prelude::*;
 
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::Hlc;
-use crate::ring::database::Database;
-use crate::storage::compaction::tests::compaction::{
-    LAYOUT, NOW, StoreFixture, UNREPLICATED, log_dir,
-};
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::value::mutation::Mutation;
+use crate::compaction::tests::compaction::{LAYOUT, NOW, StoreFixture, UNREPLICATED, log_dir};
+use crate::log::tests::sim_disk::SimDisk;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::Hlc;
+use kvorum_ring::database::Database;
+use kvorum_value::mutation::Mutation;
 
 /// Above all writes in these tests.
 const WATERMARK: Hlc = Hlc((NOW.0 + 4_096) << 16);

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::runtime::time::Instant;
-use crate::storage::compaction::tests::compaction::{NOW, SEED, StoreFixture, log_dir, vnode_of};
-use crate::storage::compaction::{
+use crate::compaction::tests::compaction::{NOW, SEED, StoreFixture, log_dir, vnode_of};
+use crate::compaction::{
     CompactionHandle, CompactionStep, Compactor, StuckReason, compaction_loop,
 };
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::syncer::LostRange;
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::storage::store::Store;
-use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::view::ValueKind;
+use crate::log::position::LogPosition;
+use crate::log::syncer::LostRange;
+use crate::log::tests::sim_disk::SimDisk;
+use crate::store::Store;
+use kvorum_runtime::time::Instant;
+use kvorum_value::mutation::{Edit, Expire, Mutation};
+use kvorum_value::view::ValueKind;
 
 // ---- full disk ----
 

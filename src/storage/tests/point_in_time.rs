@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 
-use crate::base::id::VnodeId;
-use crate::storage::store::Store;
-use crate::storage::store::cold_read::{LoadOutcome, ReadMode};
-use crate::storage::store::point_in_time::PointInTime;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::record::Record;
-use crate::value::view::ValueKind;
+use crate::store::Store;
+use crate::store::cold_read::{LoadOutcome, ReadMode};
+use crate::store::point_in_time::PointInTime;
+use kvorum_base::id::VnodeId;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Amount, Edit, Mutation};
+use kvorum_value::record::Record;
+use kvorum_value::view::ValueKind;
 
 use super::spill::{NOW, apply, name, put, started_store, value, write_out};
 

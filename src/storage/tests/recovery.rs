@@ -9,36 +9,32 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::ring::slot::vnode_capacity;
-use crate::storage::compaction::tests::compaction::{
-    self as small, StoreFixture, write_large_values,
-};
-use crate::storage::compaction::{CompactionHandle, CompactionStep, Compactor};
-use crate::storage::load::{
-    Corruption, RecoveryProgress, RecoveryReport, recover, recover_with_threads,
-};
-use crate::storage::log::disk::RealDisk;
-use crate::storage::log::frame::{self, FrameKind};
-use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name};
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::storage::log::{Log, LogLayout, Options};
-use crate::storage::node_state::LastShutdown;
-use crate::storage::store::Store;
-use crate::value::mutation::{Amount, Expire, Mutation};
-use crate::value::view::KeyReader;
+use crate::compaction::tests::compaction::{self as small, StoreFixture, write_large_values};
+use crate::compaction::{CompactionHandle, CompactionStep, Compactor};
+use crate::load::{Corruption, RecoveryProgress, RecoveryReport, recover, recover_with_threads};
+use crate::log::disk::RealDisk;
+use crate::log::frame::{self, FrameKind};
+use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name};
+use crate::log::tests::sim_disk::SimDisk;
+use crate::log::{Log, LogLayout, Options};
+use crate::node_state::LastShutdown;
+use crate::store::Store;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_ring::slot::vnode_capacity;
+use kvorum_value::mutation::{Amount, Expire, Mutation};
+use kvorum_value::view::KeyReader;
 
-pub(in crate::storage) const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 77 };
-pub(in crate::storage) const SEED: HashSeed = HashSeed(7);
+pub(crate) const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 77 };
+pub(crate) const SEED: HashSeed = HashSeed(7);
 pub(super) const CRASHED: LastShutdown = LastShutdown { clean: false, machine_restarted: true };
 pub(super) const KILLED: LastShutdown = LastShutdown { clean: false, machine_restarted: false };
 pub(super) const CLEAN: LastShutdown = LastShutdown { clean: true, machine_restarted: false };
 
 /// A store's content: the records of all keys, by vnode.
-pub(in crate::storage) type State = BTreeMap<VnodeId, BTreeMap<Vec<u8>, Vec<u8>>>;
+pub(crate) type State = BTreeMap<VnodeId, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 pub(super) fn state_of(store: &Store) -> State {
     let mut state = State::new();
@@ -57,7 +53,7 @@ pub(super) fn state_of(store: &Store) -> State {
 }
 
 /// Creates a store that is the only replica of the vnodes from 4 on.
-pub(in crate::storage) fn store(log: Option<&Arc<Log>>) -> Store {
+pub(crate) fn store(log: Option<&Arc<Log>>) -> Store {
     let store = match log {
         Some(log) => Store::with_log(LAYOUT.vnodes, SEED, Arc::clone(log)),
         None => Store::new(LAYOUT.vnodes, SEED),
@@ -68,7 +64,7 @@ pub(in crate::storage) fn store(log: Option<&Arc<Log>>) -> Store {
 
 /// Applies change `number` of a sequence of puts, deletes and increments by two actors in all
 /// vnodes.
-pub(in crate::storage) fn change(store: &Store, number: u32) {
+pub(crate) fn change(store: &Store, number: u32) {
     change_in(store, VnodeId(number as u16 % LAYOUT.vnodes), number);
 }
 
@@ -98,15 +94,12 @@ pub(super) fn change_in(store: &Store, vnode: VnodeId, number: u32) {
     });
 }
 
-pub(in crate::storage) fn open(dir: &Path, segment_size: u32) -> Arc<Log> {
+pub(crate) fn open(dir: &Path, segment_size: u32) -> Arc<Log> {
     let options = Options { segment_size, fsync: FsyncPolicy::No };
     Log::open(Arc::new(RealDisk), dir.to_owned(), LAYOUT, options).unwrap()
 }
 
-pub(in crate::storage) fn recovered(
-    log: &Arc<Log>,
-    last_shutdown: LastShutdown,
-) -> (Store, RecoveryReport) {
+pub(crate) fn recovered(log: &Arc<Log>, last_shutdown: LastShutdown) -> (Store, RecoveryReport) {
     let store = store(Some(log));
     // Several threads share a lane, and its corruption must be reported once.
     let report =

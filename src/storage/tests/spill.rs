@@ -9,26 +9,26 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::storage::compaction::fsync_recovery::FrameReader;
-use crate::storage::load::replay::KeyFrame;
-use crate::storage::log::disk::RealDisk;
-use crate::storage::log::frame::FrameKind;
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, lane_dir, segment_name};
-use crate::storage::log::syncer::LostRange;
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::storage::log::{Log, LogLayout, Options};
-use crate::storage::store::Store;
-use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
-use crate::storage::store::eviction::EvictionLimit;
-use crate::value::mutation::{Amount, Expire, Mutation};
-use crate::value::plain_string::PlainString;
-use crate::value::record::{self, Record};
-use crate::value::view::KeyReader;
+use crate::compaction::fsync_recovery::FrameReader;
+use crate::load::replay::KeyFrame;
+use crate::log::disk::RealDisk;
+use crate::log::frame::FrameKind;
+use crate::log::position::LogPosition;
+use crate::log::segment::{SEGMENT_HEADER_SIZE, lane_dir, segment_name};
+use crate::log::syncer::LostRange;
+use crate::log::tests::sim_disk::SimDisk;
+use crate::log::{Log, LogLayout, Options};
+use crate::store::Store;
+use crate::store::cold_read::{LoadOutcome, ReadMode, Tier};
+use crate::store::eviction::EvictionLimit;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_value::mutation::{Amount, Expire, Mutation};
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::{self, Record};
+use kvorum_value::view::KeyReader;
 
 const SEED: HashSeed = HashSeed(7);
 pub(super) const NOW: UnixMs = UnixMs(1_000);
@@ -74,7 +74,7 @@ pub(super) fn put(store: &Store, vnode: VnodeId, key: &[u8], value: &[u8]) {
 
 pub(super) fn write_out(store: &Store) {
     let log = store.log().unwrap();
-    let mut commit = crate::storage::log::CommitPoint::default();
+    let mut commit = crate::log::CommitPoint::default();
     (0..VNODES).for_each(|vnode| log.extend_commit(VnodeId(vnode), &mut commit));
     log.wait_committed_blocking(&commit).unwrap();
 }
@@ -448,7 +448,7 @@ fn replay_stays_within_budget() {
             store.write(vnode, NOW, |keys| match record::decode(payload) {
                 Ok((key, Record::Plain(plain))) if stubs && kind == FrameKind::State => {
                     let len = plain.value.bytes.len();
-                    let value = crate::value::compressed::PackedBytes { bytes: &[], ..plain.value };
+                    let value = kvorum_value::compressed::PackedBytes { bytes: &[], ..plain.value };
                     keys.replay_stub(position, key, &PlainString { value, ..plain }, len);
                 }
                 _ => keys.replay(kind, position, payload).unwrap(),

@@ -10,29 +10,29 @@ use bytes::BytesMut;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use crate::anti_entropy::merkle::MerkleTree;
-use crate::base::fsync::FsyncPolicy;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::compaction::fsync_recovery::FrameReader;
-use crate::storage::load::replay::KeyFrame;
-use crate::storage::log::disk::RealDisk;
-use crate::storage::log::frame::{FrameKind, HEADER_SIZE};
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::segment::SEGMENT_HEADER_SIZE;
-use crate::storage::log::syncer::LostRange;
-use crate::storage::log::{CommitPoint, Log, LogLayout, Options};
-use crate::storage::store::Store;
-use crate::storage::store::accounting::BlockStats;
-use crate::storage::store::block::Encoding;
-use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
-use crate::storage::store::footprint::Footprint;
-use crate::storage::store::merge::MergeOutcome;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, ContextWrite, Edit, Expire, Mutation};
-use crate::value::record::{self, Record};
-use crate::value::view::{KeyReader, ValueKind, ViewValue};
+use crate::compaction::fsync_recovery::FrameReader;
+use crate::load::replay::KeyFrame;
+use crate::log::disk::RealDisk;
+use crate::log::frame::{FrameKind, HEADER_SIZE};
+use crate::log::position::LogPosition;
+use crate::log::segment::SEGMENT_HEADER_SIZE;
+use crate::log::syncer::LostRange;
+use crate::log::{CommitPoint, Log, LogLayout, Options};
+use crate::store::Store;
+use crate::store::accounting::BlockStats;
+use crate::store::block::Encoding;
+use crate::store::cold_read::{LoadOutcome, ReadMode, Tier};
+use crate::store::footprint::Footprint;
+use crate::store::merge::MergeOutcome;
+use kvorum_anti_entropy::merkle::MerkleTree;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Amount, ContextWrite, Edit, Expire, Mutation};
+use kvorum_value::record::{self, Record};
+use kvorum_value::view::{KeyReader, ValueKind, ViewValue};
 
 const VNODE: VnodeId = VnodeId(1);
 const SEED: HashSeed = HashSeed(7);
@@ -196,7 +196,7 @@ fn frames(log: &Log) -> Vec<Frame> {
 fn read<T>(
     store: &Store,
     now: u64,
-    look: impl FnOnce(&crate::storage::store::vnode_read::VnodeRead<'_>) -> T,
+    look: impl FnOnce(&crate::store::vnode_read::VnodeRead<'_>) -> T,
 ) -> T {
     store.read(VNODE, UnixMs(now), look)
 }
@@ -240,7 +240,7 @@ fn stored_records(store: &Store) -> StoredRecords {
 #[derive(PartialEq, Debug)]
 struct KeyMetadata {
     digest: Digest,
-    shown: Option<(crate::value::view::ValueKind, Option<UnixMs>, Option<usize>)>,
+    shown: Option<(kvorum_value::view::ValueKind, Option<UnixMs>, Option<usize>)>,
 }
 
 fn metadata_of(store: &Store, key: &[u8], now: u64) -> KeyMetadata {

@@ -15,15 +15,15 @@ use std::io::{self, BufRead, ErrorKind, Read, Write};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::rdb::file::has_header;
+use kvorum_rdb::file::has_header;
 
 /// The first bytes of a backup.
-pub(in crate::transfer) const MAGIC: &[u8; 8] = b"KVBACKUP";
+pub(crate) const MAGIC: &[u8; 8] = b"KVBACKUP";
 const VERSION: u32 = 1;
 const HEADER_SIZE: usize = MAGIC.len() + size_of::<u32>();
 
 /// The most content in a block.
-pub const CONTENT_SIZE_MAX: usize = 1 << 20;
+pub(crate) const CONTENT_SIZE_MAX: usize = 1 << 20;
 
 /// LZ4 enlarges no content beyond this.
 const BLOCK_SIZE_MAX: usize = CONTENT_SIZE_MAX + CONTENT_SIZE_MAX / 8;

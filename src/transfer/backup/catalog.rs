@@ -7,8 +7,8 @@
 use std::io::{self, Read};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::base::wire::WireWrite;
-use crate::transfer::printable;
+use crate::printable;
+use kvorum_base::wire::WireWrite;
 
 use super::blocks::BlockReader;
 use super::records::put_list;

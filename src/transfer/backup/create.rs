@@ -3,23 +3,24 @@
 //! The instants of a backup are in the memory of its sources. So when one of those restarts, or the
 //! node that collects from them, the backup begins again from its first byte.
 
-use std::io::{self, ErrorKind, Write};
+use std::fs::File;
+use std::io::{self, ErrorKind, Seek, Write};
 
-use crate::base::size::format_bytes;
-use crate::net::resp_connection::RespConnection;
-use crate::resp::value::RespValue;
-use crate::transfer::connection::{Requester, is_temporary, map_field};
-use crate::transfer::key_scan::{call_patiently, libraries};
-use crate::transfer::report::TransferReport;
-use crate::transfer::target::{OUTAGE_MAX, RetryTimer, TargetCluster};
-use crate::transfer::{about, now_ms, printable};
+use crate::connection::{Requester, is_temporary, map_field};
+use crate::key_scan::{call_patiently, libraries};
+use crate::report::TransferReport;
+use crate::target::{OUTAGE_MAX, RetryTimer, TargetCluster};
+use crate::{about, now_ms, printable};
+use kvorum_base::size::format_bytes;
+use kvorum_net::resp_connection::RespConnection;
+use kvorum_resp::value::RespValue;
 
 use super::blocks::BlockWriter;
 use super::catalog::Catalog;
 use super::records::end_record;
 
 /// What a node's error says if another attempt would not help.
-pub(crate) const SOURCE_FAILED: &str = "cannot read its keys";
+pub const SOURCE_FAILED: &str = "cannot read its keys";
 
 /// Enough for a rolling restart of the usual cluster.
 const ATTEMPTS_MAX: usize = 10;
@@ -34,6 +35,12 @@ pub trait BackupOutput: Write {
     /// # Errors
     /// It cannot be taken back.
     fn start_over(&mut self) -> io::Result<()>;
+}
+
+impl BackupOutput for File {
+    fn start_over(&mut self) -> io::Result<()> {
+        self.set_len(0).and_then(|()| self.rewind())
+    }
 }
 
 /// A connection whose failures differ from those of the output by their kind.

@@ -4,7 +4,7 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::base::limits::VALUE_SIZE_MAX;
+use kvorum_base::limits::VALUE_SIZE_MAX;
 
 use super::blocks::BlockReader;
 

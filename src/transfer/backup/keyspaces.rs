@@ -3,11 +3,11 @@
 
 use std::io;
 
-use crate::resp::value::RespValue;
-use crate::transfer::connection::{Requester, map_field, successful};
-use crate::transfer::report::TransferReport;
-use crate::transfer::target::TargetCluster;
-use crate::transfer::{about, parse_number, printable};
+use crate::connection::{Requester, map_field, successful};
+use crate::report::TransferReport;
+use crate::target::TargetCluster;
+use crate::{about, parse_number, printable};
+use kvorum_resp::value::RespValue;
 
 use super::catalog::Catalog;
 

@@ -1,4 +1,4 @@
-//! A restore's field in [the hash of unfinished restores](crate::base::restore_marker). By it a
+//! A restore's field in [the hash of unfinished restores](kvorum_base::restore_marker). By it a
 //! restore recognizes what an interrupted attempt has left.
 //!
 //! The field is written as keys are, so a late copy cannot bring it back.
@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::base::restore_marker::{
+use crate::connection::successful;
+use crate::key_write::{KeyWrite, SerialWriter, WriteMode};
+use crate::target::TargetCluster;
+use crate::{about, describe_key};
+use kvorum_base::restore_marker::{
     FOLLOW_COMMAND, IMPORT_COMMAND, RESTORE_MARKER, finishing_command, incomplete_key,
 };
-use crate::rdb::file::KeyHeader;
-use crate::rdb::value::{HashField, RdbValue};
-use crate::resp::value::RespValue;
-use crate::runtime::thread::sleep;
-use crate::runtime::time::Instant;
-use crate::transfer::connection::successful;
-use crate::transfer::key_write::{KeyWrite, SerialWriter, WriteMode};
-use crate::transfer::target::TargetCluster;
-use crate::transfer::{about, describe_key};
+use kvorum_rdb::file::KeyHeader;
+use kvorum_rdb::value::{HashField, RdbValue};
+use kvorum_resp::value::RespValue;
+use kvorum_runtime::thread::sleep;
+use kvorum_runtime::time::Instant;
 
 const NAME: &[u8] = RESTORE_MARKER.as_bytes();
 
@@ -32,7 +32,7 @@ const LOOKUP_PAUSE: Duration = Duration::from_millis(100);
 /// How long a restore may write on after a flush has removed its field.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(in crate::transfer) struct RestoreMarker<'a> {
+pub(crate) struct RestoreMarker<'a> {
     target: &'a TargetCluster,
     field: String,
     /// The command that finishes the restore.
@@ -49,12 +49,12 @@ pub(in crate::transfer) struct RestoreMarker<'a> {
 }
 
 /// Whether `key` is the hash itself.
-pub(in crate::transfer) fn is_restore_marker(key: &KeyHeader) -> bool {
+pub(crate) fn is_restore_marker(key: &KeyHeader) -> bool {
     key.name == NAME
 }
 
 /// The database and the name of each key that an import has left incomplete.
-pub(in crate::transfer) fn incomplete_imports(target: &TargetCluster) -> Vec<(u64, Vec<u8>)> {
+pub(crate) fn incomplete_imports(target: &TargetCluster) -> Vec<(u64, Vec<u8>)> {
     let all = target.ask_each_database(&[b"HVALS", NAME]).unwrap_or_default();
     let values =
         all.iter().filter_map(RespValue::as_items).flatten().filter_map(RespValue::as_bytes);
@@ -102,7 +102,7 @@ impl<'a> RestoreMarker<'a> {
 
     /// The field of an import that writes `key` in parts; `None` if the user may not read the hash.
     /// All imports of a key share it, so a later one clears it, and a concurrent one is noticed.
-    pub(in crate::transfer) fn of_import(
+    pub(crate) fn of_import(
         target: &'a TargetCluster,
         key: &KeyHeader,
         is_following: bool,
@@ -149,7 +149,7 @@ impl<'a> RestoreMarker<'a> {
     /// Fails if a field has gone since it was set, as by a flush that took keys with it. It is
     /// then written again, so that the same command can continue. Also fails if another run has set
     /// it.
-    pub(in crate::transfer) fn check_present(&self) -> io::Result<()> {
+    pub(crate) fn check_present(&self) -> io::Result<()> {
         self.databases.borrow().iter().try_for_each(|&database| self.check_present_in(database))
     }
 
@@ -178,7 +178,7 @@ impl<'a> RestoreMarker<'a> {
     }
 
     /// Records that the restore writes to `database`, or checks from time to time that this holds.
-    pub(in crate::transfer) fn cover(&self, database: u64) -> io::Result<()> {
+    pub(crate) fn cover(&self, database: u64) -> io::Result<()> {
         if !self.databases.borrow().contains(&database) {
             return self.set(database, None);
         }
@@ -190,11 +190,7 @@ impl<'a> RestoreMarker<'a> {
     }
 
     /// Records which key of `database` is being written in several steps.
-    pub(in crate::transfer) fn set(
-        &self,
-        database: u64,
-        incomplete: Option<&[u8]>,
-    ) -> io::Result<()> {
+    pub(crate) fn set(&self, database: u64, incomplete: Option<&[u8]>) -> io::Result<()> {
         if !self.databases.borrow_mut().insert(database) {
             self.check_present_in(database)?;
         }
@@ -219,12 +215,12 @@ impl<'a> RestoreMarker<'a> {
     }
 
     /// Records that the restore is finished.
-    pub(in crate::transfer) fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         self.databases.take().into_iter().try_for_each(|database| self.remove_from(database))
     }
 
     /// Removes the field from one database, whichever attempt has set it.
-    pub(in crate::transfer) fn remove_from(&self, database: u64) -> io::Result<()> {
+    pub(crate) fn remove_from(&self, database: u64) -> io::Result<()> {
         let timer = self.target.retry_timer();
         // A coordinator that has not received the field yet removes nothing.
         while self.call(database, b"HDEL")? == RespValue::Integer(0) {

@@ -10,6 +10,8 @@
 pub mod blocks;
 mod catalog;
 pub mod create;
+#[cfg(any(test, feature = "simulation"))]
+pub mod fixtures;
 mod input;
 mod keyspaces;
 pub(super) mod marker;
@@ -17,4 +19,4 @@ mod reader;
 pub mod records;
 pub mod restore;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -4,13 +4,13 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::rdb::decode::PartSink;
-use crate::rdb::file::KeyHeader;
-use crate::rdb::value::{
+use kvorum_rdb::decode::PartSink;
+use kvorum_rdb::file::KeyHeader;
+use kvorum_rdb::value::{
     EntryId, HashField, RdbConsumer, RdbDelivery, RdbGroup, RdbStreamEntry, StreamMetadata,
     ValuePart,
 };
-use crate::value::view::ValueKind;
+use kvorum_value::view::ValueKind;
 
 use super::blocks::BlockReader;
 use super::catalog::Catalog;

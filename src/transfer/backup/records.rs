@@ -24,16 +24,16 @@ use std::io;
 
 use smallvec::SmallVec;
 
-use crate::base::time::UnixMs;
-use crate::base::wire::WireWrite;
-use crate::rdb::value::{EntryId, StreamMetadata};
-use crate::ring::database::{Database, name_of};
-use crate::value::collection_view::CollectionView;
-use crate::value::entry::Entry;
-use crate::value::record::Record;
-use crate::value::stream::id::StreamId;
-use crate::value::stream::{ScanOrder, StreamView};
-use crate::value::view::ValueKind;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::WireWrite;
+use kvorum_rdb::value::{EntryId, StreamMetadata};
+use kvorum_ring::database::{Database, name_of};
+use kvorum_value::collection_view::CollectionView;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::Record;
+use kvorum_value::stream::id::StreamId;
+use kvorum_value::stream::{ScanOrder, StreamView};
+use kvorum_value::view::ValueKind;
 
 use super::blocks::{CONTENT_SIZE_MAX, compress};
 

@@ -12,16 +12,16 @@ use std::io::{self, Read};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::base::restore_marker::{finishing_command, incomplete_key};
-use crate::rdb::decode::ValueOutcome;
-use crate::rdb::file::KeyHeader;
-use crate::transfer::connection::Requester;
-use crate::transfer::key_write::{WriteMode, delete_key};
-use crate::transfer::loader::KeyLoader;
-use crate::transfer::report::{TransferReport, counted};
-use crate::transfer::target::TargetCluster;
-use crate::transfer::{about, describe_key, now_ms, printable};
-use crate::value::view::ValueKind;
+use crate::connection::Requester;
+use crate::key_write::{WriteMode, delete_key};
+use crate::loader::KeyLoader;
+use crate::report::{TransferReport, counted};
+use crate::target::TargetCluster;
+use crate::{about, describe_key, now_ms, printable};
+use kvorum_base::restore_marker::{finishing_command, incomplete_key};
+use kvorum_rdb::decode::ValueOutcome;
+use kvorum_rdb::file::KeyHeader;
+use kvorum_value::view::ValueKind;
 
 use super::catalog::{Catalog, user_name};
 use super::create::strings_of;

@@ -1,68 +1,25 @@
 //! Tests of the file: its layout, and that no damage passes or panics.
 
-use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::Read;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::rdb::file::KeyHeader;
-use crate::rdb::value::RdbValue;
-use crate::rdb::{Dialect, payload};
-use crate::ring::database::Database;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::record::Record;
-use crate::value::view::ValueKind;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_rdb::{Dialect, payload};
+use kvorum_ring::database::Database;
+use kvorum_value::entry::Entry;
+use kvorum_value::mutation::{Edit, Expire, Mutation};
+use kvorum_value::record::Record;
+use kvorum_value::view::ValueKind;
 
 use super::blocks::{BlockReader, BlockWriter, CONTENT_SIZE_MAX};
-use super::catalog::Catalog;
-use super::reader::BackupReader;
-use super::records::{KeyBlock, KeyEncoder, end_record};
+use super::fixtures::{read, strings_in};
+use super::records::{KeyBlock, KeyEncoder};
 
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/format-1.backup");
 const NOW: UnixMs = UnixMs(1_000);
-
-type Keys = Vec<(KeyHeader, Vec<RdbValue<'static>>)>;
-
-fn read(file: &[u8]) -> io::Result<(Catalog, Keys)> {
-    let ((catalog, mut reader), mut keys) = (BackupReader::open(file)?, Keys::new());
-    while let Some((key, kinds)) = reader.next_key()? {
-        let mut values = vec![None; kinds.len()];
-        for value in &mut values {
-            reader.read_value(&mut |part| {
-                RdbValue::append(value, part);
-                Ok(())
-            })?;
-        }
-        keys.push((key, values.into_iter().flatten().collect()));
-    }
-    Ok((catalog, keys))
-}
-
-/// A backup of replies to KV.BACKUP NEXT, with an empty catalog.
-pub(crate) fn file_of(blocks: &[(u64, Vec<u8>)]) -> Vec<u8> {
-    let mut file = Vec::new();
-    let mut writer = BlockWriter::create(&mut file).unwrap();
-    writer.write_content(&Catalog::default().encode()).unwrap();
-    blocks.iter().for_each(|(_, block)| writer.write_compressed(block).unwrap());
-    writer.write_content(&end_record(blocks.iter().map(|(keys, _)| keys).sum())).unwrap();
-    writer.finish().unwrap();
-    file
-}
-
-/// The visible strings in replies to KV.BACKUP NEXT, by key. No key may come twice.
-pub(crate) fn strings_in(blocks: &[(u64, Vec<u8>)]) -> BTreeMap<String, String> {
-    let (mut strings, text) =
-        (BTreeMap::new(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into());
-    for (key, values) in read(&file_of(blocks)).unwrap().1 {
-        let Some(RdbValue::String(value)) = values.last() else { panic!("{key:?} is no string") };
-        assert_eq!(strings.insert(text(&key.name), text(value)), None, "{key:?} comes twice");
-    }
-    strings
-}
 
 fn content_of(file: &[u8]) -> Vec<u8> {
     let mut content = Vec::new();

@@ -1,23 +1,23 @@
 //! Append-only construction of a fragment's collection, which is only encoded or iterated. It stays
 //! one leaf of any size, so it needs no searches, splits or indexes.
 
-use crate::base::hash::HashSeed;
-use crate::value::element::position_in_steps;
-use crate::value::view::ValueKind;
+use crate::element::position_in_steps;
+use crate::view::ValueKind;
+use kvorum_base::hash::HashSeed;
 
 use super::Collection;
 use super::leaf::{CellUpdate, Leaf, LeafContext, PlainItem};
 
 impl Collection {
     /// An empty collection with capacity for `size` bytes.
-    pub(in crate::value) fn for_appending(kind: ValueKind, seed: HashSeed, size: usize) -> Self {
+    pub(crate) fn for_appending(kind: ValueKind, seed: HashSeed, size: usize) -> Self {
         let mut collection = Collection::new(kind, seed);
         collection.chunks.update(collection.chunks.first(), |leaf| leaf.bytes.reserve(size));
         collection
     }
 
     /// Appends an element, without looking for another of that name.
-    pub(in crate::value) fn append(&mut self, name: &[u8], new: &CellUpdate<'_>) {
+    pub(crate) fn append(&mut self, name: &[u8], new: &CellUpdate<'_>) {
         self.index_actor(new);
         let context = LeafContext { kind: self.kind, actors: &self.actors };
         self.used_bytes = self.chunks.update(self.chunks.first(), |leaf| {
@@ -32,7 +32,7 @@ impl Collection {
     }
 
     /// Appends further elements to a list.
-    pub(in crate::value) fn append_plain(&mut self, items: &[PlainItem<'_>]) {
+    pub(crate) fn append_plain(&mut self, items: &[PlainItem<'_>]) {
         let context = LeafContext { kind: self.kind, actors: &self.actors };
         self.used_bytes = self.chunks.update(self.chunks.first(), |leaf| {
             for item in items {
@@ -47,7 +47,7 @@ impl Collection {
 
     /// Puts the elements of a list in order.
     #[inline(never)]
-    pub(in crate::value) fn finish_appending(&mut self) {
+    pub(crate) fn finish_appending(&mut self) {
         if !self.kind.is_ordered_by_name() || self.len() < 2 {
             return;
         }

@@ -3,13 +3,13 @@
 
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::value::compressed::{PackedBytes, pack};
-use crate::value::element::{Element, FIRST_STEP, list_name, position_in_steps};
-use crate::value::stream::name::with_dot;
-use crate::value::view::ValueKind;
+use crate::compressed::{PackedBytes, pack};
+use crate::element::{Element, FIRST_STEP, list_name, position_in_steps};
+use crate::stream::name::with_dot;
+use crate::view::ValueKind;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
 use super::cell::{expiry_of, to_element};
 use super::chunk_list::ChunkList;
@@ -24,7 +24,7 @@ const INCREMENTAL_LEN_MAX: usize = 128;
 impl Collection {
     /// Builds a collection from these elements (in order, for a list or stream), with consecutive dots
     /// starting at `first`. If a name occurs twice, the later element wins.
-    pub(in crate::value) fn bulk_build(
+    pub(crate) fn bulk_build(
         kind: ValueKind,
         seed: HashSeed,
         elements: &[Element<'_>],
@@ -83,7 +83,7 @@ impl Collection {
 
     /// Copies the visible values as new elements. Their dots are placeholders counted from zero,
     /// until [`Collection::assign_dots`] assigns the timestamp and author.
-    pub(in crate::value) fn copy_without_dots(&self) -> Collection {
+    pub(crate) fn copy_without_dots(&self) -> Collection {
         let Collection { kind, seed, expiring, next_expiry, .. } = *self;
         let mut collection = Collection { expiring, next_expiry, ..Collection::new(kind, seed) };
         collection.score_index.clone_from(&self.score_index);
@@ -124,7 +124,7 @@ impl Collection {
     }
 
     /// Removes many elements at once, given their ascending indexes in storage order.
-    pub(in crate::value) fn remove_many(&mut self, indexes: &[usize]) {
+    pub(crate) fn remove_many(&mut self, indexes: &[usize]) {
         let (kind, context) = (self.kind, self.leaf_context());
         let (mut removed, mut nth, mut expiring) = (indexes.iter().copied().peekable(), 0, 0);
         let mut leaves = LeafBuilder::default();
@@ -156,7 +156,7 @@ impl Collection {
 
     /// Gives the elements of a [fresh copy](Collection::copy_without_dots) consecutive dots
     /// starting at `first`.
-    pub(in crate::value) fn assign_dots(&mut self, first: Dot) {
+    pub(crate) fn assign_dots(&mut self, first: Dot) {
         self.actors = SmallVec::from_slice(&[first.actor]);
         self.chunks.for_each_mut(|leaf| leaf.hlc += first.hlc.0);
     }

@@ -3,7 +3,8 @@
 
 use std::ops::Range;
 
-use crate::base::wire::append_pieces;
+use kvorum_base::unlikely;
+use kvorum_base::wire::append_pieces;
 
 /// Rounds a size up to the allocator's approximate size class, so that the slack is usable.
 pub(super) fn round_to_size_class(size: usize) -> usize {

@@ -2,19 +2,19 @@
 
 use std::borrow::Cow;
 
-use crate::base::hash::Digest;
-use crate::base::time::{Dot, UnixMs};
-use crate::base::wire::Cursor;
-use crate::value::compressed::PackedBytes;
-use crate::value::digest::TermHasher;
-use crate::value::element::Element;
-use crate::value::register::{Register, Sibling};
-use crate::value::view::{ValueKind, ViewValue};
+use crate::compressed::PackedBytes;
+use crate::digest::TermHasher;
+use crate::element::Element;
+use crate::register::{Register, Sibling};
+use crate::view::{ValueKind, ViewValue};
+use kvorum_base::hash::Digest;
+use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::wire::Cursor;
 
 use super::leaf::{Cell, CellUpdate, ElementName, LeafItem};
 
 /// Decodes a cell into a register.
-pub(in crate::value) fn register_of(cell: &Cell<'_>) -> Register {
+pub(crate) fn register_of(cell: &Cell<'_>) -> Register {
     match cell {
         Cell::Single { dot, value, expire_at } => Register::single(*dot, value, *expire_at),
         Cell::Register(bytes) => {
@@ -31,7 +31,7 @@ fn with_register<T>(cell: &Cell<'_>, read: impl FnOnce(&Register) -> T) -> T {
 }
 
 /// The update that writes a cell unchanged.
-pub(in crate::value) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
+pub(crate) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
     match *cell {
         Cell::Single { dot, value, expire_at } => CellUpdate::Single { dot, value, expire_at },
         Cell::Register(_) => CellUpdate::Register(register_of(cell)),
@@ -39,7 +39,7 @@ pub(in crate::value) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
 }
 
 /// Visits the dot of each value in a cell.
-pub(in crate::value) fn for_each_cell_dot(cell: &Cell<'_>, mut visit: impl FnMut(Dot)) {
+pub(crate) fn for_each_cell_dot(cell: &Cell<'_>, mut visit: impl FnMut(Dot)) {
     match cell {
         Cell::Single { dot, .. } => visit(*dot),
         Cell::Register(_) => for_each_register_dot(cell, &mut visit),
@@ -61,7 +61,7 @@ pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
 }
 
 /// The visible score of a sorted set cell.
-pub(in crate::value) fn score_of(cell: &Cell<'_>) -> f64 {
+pub(crate) fn score_of(cell: &Cell<'_>) -> f64 {
     match cell {
         Cell::Single { value, .. } => decode_score(value),
         Cell::Register(_) => with_register(cell, Register::score),
@@ -69,7 +69,7 @@ pub(in crate::value) fn score_of(cell: &Cell<'_>) -> f64 {
 }
 
 /// Decodes a stored value as a score.
-pub(in crate::value) fn decode_score(value: &PackedBytes<'_>) -> f64 {
+pub(crate) fn decode_score(value: &PackedBytes<'_>) -> f64 {
     value.bytes.try_into().map_or(0.0, f64::from_le_bytes)
 }
 
@@ -105,7 +105,7 @@ pub(super) fn digest_of_register(
 }
 
 /// An element as commands see it.
-pub(in crate::value) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a> {
+pub(crate) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a> {
     let name = match item.name {
         ElementName::Explicit(bytes) => Cow::Borrowed(bytes),
         // List element names are not exposed to clients.
@@ -120,7 +120,7 @@ pub(in crate::value) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> 
 }
 
 /// The visible string of a cell.
-pub(in crate::value) fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
+pub(crate) fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
     match cell {
         Cell::Single { value, .. } => value.unpack().expect("stored LZ4 blocks are valid"),
         Cell::Register(_) => with_register(cell, |register| match register.view_value() {
@@ -134,6 +134,6 @@ pub(in crate::value) fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
 }
 
 /// Whether the cell is visible at `now`.
-pub(in crate::value) fn is_cell_visible(cell: &Cell<'_>, now: UnixMs) -> bool {
+pub(crate) fn is_cell_visible(cell: &Cell<'_>, now: UnixMs) -> bool {
     expiry_of(cell).is_none_or(|at| at > now)
 }

@@ -1,4 +1,4 @@
-//! A chunk: some consecutive runs of a chunk list, and the unit of [paging](crate::value::paging).
+//! A chunk: some consecutive runs of a chunk list, and the unit of [paging](crate::paging).
 //!
 //! Invariant: a chunk that has a page equals it. Its runs are then only a cache, which the page
 //! store counts.
@@ -7,9 +7,10 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::base::relocation::RelocationStep;
-use crate::base::wire::{Cursor, WireError};
-use crate::value::paging::{Page, PageStore};
+use crate::paging::{Page, PageStore};
+use kvorum_base::relocation::RelocationStep;
+use kvorum_base::unlikely;
+use kvorum_base::wire::{Cursor, WireError};
 
 use super::chunk_list::ElementRun;
 

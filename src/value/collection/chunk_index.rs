@@ -8,7 +8,7 @@ use super::leaf::{Leaf, LeafItem};
 
 /// The names of the last chunk that a lookup has reached. It only moves forward, so it is built at
 /// most once for each chunk, in whatever order the names come.
-pub(in crate::value) struct ChunkIndex<'a> {
+pub(crate) struct ChunkIndex<'a> {
     collection: &'a Collection,
     /// The lowest hash of the chunk, and that of the next one.
     lower: u64,
@@ -23,19 +23,19 @@ const fn table_hash(hash: u64) -> u64 {
 }
 
 impl<'a> ChunkIndex<'a> {
-    pub(in crate::value) const fn new(collection: &'a Collection) -> ChunkIndex<'a> {
+    pub(crate) const fn new(collection: &'a Collection) -> ChunkIndex<'a> {
         ChunkIndex { collection, lower: 0, upper: Some(0), table: HashTable::new() }
     }
 
     /// The named element.
     #[inline]
-    pub(in crate::value) fn item(&mut self, name: &[u8]) -> Option<LeafItem<'a>> {
+    pub(crate) fn item(&mut self, name: &[u8]) -> Option<LeafItem<'a>> {
         let (leaf, at) = self.find(name)?;
         Some(leaf.item(self.collection.leaf_context(), at))
     }
 
     /// Its leaf and offset.
-    pub(in crate::value) fn find(&mut self, name: &[u8]) -> Option<(&'a Leaf, usize)> {
+    pub(crate) fn find(&mut self, name: &[u8]) -> Option<(&'a Leaf, usize)> {
         let (collection, hash) = (self.collection, self.collection.seed.hash_key(name));
         if hash < self.lower {
             let (position, found) = collection.find(name);

@@ -11,7 +11,7 @@
 //! height, which is enough: a million elements take a few thousand chunks.
 //!
 //! Clones share their chunks (copy-on-write), so cloning a large collection is cheap and does not
-//! block other requests. A chunk may be [paged out](crate::value::paging); a search reads only the
+//! block other requests. A chunk may be [paged out](crate::paging); a search reads only the
 //! chunk that it ends in.
 //!
 //! Invariants: there is at least one run. A run is empty only if it is the only one, and a single
@@ -22,29 +22,31 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::prefetch::prefetch;
-use crate::base::relocation::RelocationStep;
-use crate::value::paging::PageSweep;
+use crate::paging::PageSweep;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::prefetch::prefetch;
+use kvorum_base::relocation::RelocationStep;
+use kvorum_base::threshold::Threshold;
 
 use super::chunk::{Chunk, PAGE_OVERHEAD, PagedRun, memory_of};
 use super::relocation::ChunkCursor;
 use super::slice_deque::SliceDeque;
 
 /// Maximum runs per chunk. With one more, it exactly fills a power-of-two vector.
-const RUNS_MAX: usize = if cfg!(test) { 15 } else { 63 };
+const RUNS_MAX: Threshold = Threshold { product: 63, tests: 15 };
 
 /// Runs in a newly built or split chunk.
-const RUNS_TARGET: usize = RUNS_MAX.div_ceil(2);
+const RUNS_TARGET: Threshold =
+    Threshold { product: RUNS_MAX.product.div_ceil(2), tests: RUNS_MAX.tests.div_ceil(2) };
 
 /// A chunk that takes more memory than this is split when it is paged out.
-const PAGE_MEMORY_MAX: usize = if cfg!(test) { 4 << 10 } else { 36 << 10 };
+const PAGE_MEMORY_MAX: Threshold = Threshold { product: 36 << 10, tests: 4 << 10 };
 
 /// Counts are summed in branch-free blocks of this length.
 const SUM_BLOCK_LEN: usize = 64;
 
 /// One item per lookup in a batched search.
-pub(in crate::value) type BatchVec<T> = SmallVec<[T; 32]>;
+pub(crate) type BatchVec<T> = SmallVec<[T; 32]>;
 
 /// A short sequence of elements.
 pub(super) trait ElementRun {
@@ -130,8 +132,10 @@ impl<R: PagedRun> ChunkList<R> {
     pub(super) fn from_runs(runs: impl IntoIterator<Item = R>) -> ChunkList<R> {
         let (mut chunk_list, mut runs) = (ChunkList::EMPTY, runs.into_iter().peekable());
         while runs.peek().is_some() {
-            chunk_list
-                .add_chunk(chunk_list.chunks.len(), runs.by_ref().take(RUNS_TARGET).collect());
+            chunk_list.add_chunk(
+                chunk_list.chunks.len(),
+                runs.by_ref().take(RUNS_TARGET.get()).collect(),
+            );
         }
         assert!(chunk_list.runs > 0, "a chunk list has at least one run");
         chunk_list.unpack_only();
@@ -295,7 +299,7 @@ impl<R: PagedRun> ChunkList<R> {
         let runs = self.chunk(chunk);
         ChunkPosition {
             chunk,
-            run: (0..=RUNS_MAX.ilog2())
+            run: (0..=RUNS_MAX.get().ilog2())
                 .rev()
                 .fold(0, |run, step| search_step(runs, run, step, key)),
         }
@@ -307,7 +311,7 @@ impl<R: PagedRun> ChunkList<R> {
         let mut positions = self.chunks_of(keys);
         let chunks: BatchVec<&[R]> =
             positions.iter().map(|position| self.chunk(position.chunk)).collect();
-        for step in (0..=RUNS_MAX.ilog2()).rev() {
+        for step in (0..=RUNS_MAX.get().ilog2()).rev() {
             for ((position, runs), &key) in positions.iter_mut().zip(&chunks).zip(keys) {
                 position.run = search_step(runs, position.run, step, key);
             }
@@ -546,23 +550,23 @@ impl<R: PagedRun> ChunkList<R> {
             runs.reserve_exact((runs.len() + 1).next_power_of_two() - runs.len());
         }
         runs.insert(position.run, run);
-        if runs.len() <= RUNS_MAX {
+        if runs.len() <= RUNS_MAX.get() {
             return position;
         }
-        let back = runs.split_off(RUNS_TARGET);
+        let back = runs.split_off(RUNS_TARGET.get());
         self.recount(position.chunk, count_of(&back), 0);
         self.runs -= back.len();
         self.add_chunk(position.chunk + 1, back);
         position
             .run
-            .checked_sub(RUNS_TARGET)
+            .checked_sub(RUNS_TARGET.get())
             .map_or(position, |run| ChunkPosition { chunk: position.chunk + 1, run })
     }
 
     /// Adds a run at the front or back. It must not stay empty.
     pub(super) fn push_run(&mut self, first: bool, run: R) -> ChunkPosition {
         let (end, beyond) = if first { (self.first(), 0) } else { (self.last(), 1) };
-        if self.chunk_len(end.chunk) < RUNS_MAX {
+        if self.chunk_len(end.chunk) < RUNS_MAX.get() {
             return self.insert(ChunkPosition { run: end.run + beyond, ..end }, run);
         }
         // Growth at an end leaves full chunks behind.
@@ -664,7 +668,7 @@ impl<R: PagedRun> ChunkList<R> {
         let mut rest = self.chunks[at].loaded()?;
         let mut written = SmallVec::<[(u64, usize, Chunk<R>); 1]>::new();
         while !rest.is_empty() {
-            let pages = memory_of(rest).div_ceil(PAGE_MEMORY_MAX).max(1);
+            let pages = memory_of(rest).div_ceil(PAGE_MEMORY_MAX.get()).max(1);
             let runs = rest.split_off(..rest.len().div_ceil(pages))?;
             let chunk = Chunk::write(runs, head_of(&runs[0]), sweep.store)?;
             written.push((runs[0].lower(), count_of(runs), chunk));
@@ -690,8 +694,8 @@ impl<R: PagedRun> ChunkList<R> {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::base::wire::{Cursor, WireError, WireWrite};
-    use crate::value::paging::tests::memory_pages;
+    use crate::paging::tests::memory_pages;
+    use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
     use super::*;
 

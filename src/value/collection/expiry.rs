@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::time::UnixMs;
+use kvorum_base::time::UnixMs;
 
 use super::Collection;
 use super::cell::{expiry_of, is_cell_visible};
@@ -22,18 +22,18 @@ const FULL_SCAN_RATIO: usize = 16;
 
 impl Collection {
     /// When the first element expires.
-    pub(in crate::value) fn first_expiry(&self) -> Option<UnixMs> {
+    pub(crate) fn first_expiry(&self) -> Option<UnixMs> {
         (self.expiring > 0).then_some(self.next_expiry)
     }
 
     /// Whether some element has expired by `now`.
-    pub(in crate::value) const fn has_expired(&self, now: UnixMs) -> bool {
+    pub(crate) const fn has_expired(&self, now: UnixMs) -> bool {
         self.expiring > 0 && self.next_expiry.0 <= now.0
     }
 
     /// Whether any element is visible at `now`.
     #[inline]
-    pub(in crate::value) fn is_visible(&self, now: UnixMs) -> bool {
+    pub(crate) fn is_visible(&self, now: UnixMs) -> bool {
         if self.has_expired(now) { self.has_unexpired(now) } else { !self.is_empty() }
     }
 
@@ -49,7 +49,7 @@ impl Collection {
     }
 
     /// How many elements have expired by `now`.
-    pub(in crate::value) fn expired_len(&self, now: UnixMs) -> usize {
+    pub(crate) fn expired_len(&self, now: UnixMs) -> usize {
         match &self.expiry_index {
             _ if !self.has_expired(now) => 0,
             Some(expiries) => expiries.range(..=(now, u64::MAX)).count(),
@@ -59,7 +59,7 @@ impl Collection {
 
     /// The names of elements that have expired by `now`, up to about `size` bytes in total. With an
     /// index, the earliest come first.
-    pub(in crate::value) fn expired_names(&self, now: UnixMs, size: usize) -> Vec<Vec<u8>> {
+    pub(crate) fn expired_names(&self, now: UnixMs, size: usize) -> Vec<Vec<u8>> {
         let mut names: Vec<Vec<u8>> = Vec::new();
         let mut total_size = 0;
         let mut take = |name: &[u8]| {
@@ -92,7 +92,7 @@ impl Collection {
     }
 
     /// The ascending indexes of all elements that have expired by `now`.
-    pub(in crate::value) fn expired_indexes(&self, now: UnixMs) -> Vec<usize> {
+    pub(crate) fn expired_indexes(&self, now: UnixMs) -> Vec<usize> {
         let count = self.expired_len(now);
         match &self.expiry_index {
             _ if count == 0 => Vec::new(),

@@ -5,16 +5,17 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use crate::base::wire::{Cursor, WireWrite};
-use crate::value::paging::{MemoryCap, PageQueue, PageStore, PageSweep};
-use crate::value::view::ValueKind;
+use crate::paging::{MemoryCap, PageQueue, PageStore, PageSweep};
+use crate::view::ValueKind;
+use kvorum_base::threshold::Threshold;
+use kvorum_base::wire::{Cursor, WireWrite};
 
 use super::Collection;
 use super::cell::score_of;
 use super::score_index::{ScoreIndex, score_sort_key};
 
 /// Bytes of a sorted sequence that are in memory during the merge.
-const BLOCK_SIZE: usize = if cfg!(test) { 256 } else { 32 << 10 };
+const BLOCK_SIZE: Threshold = Threshold { product: 32 << 10, tests: 256 };
 
 /// A member in sort order: the sort key of its score, its name, and the bits of its score.
 type SortedMember = (u64, Box<[u8]>, u64);
@@ -24,7 +25,7 @@ fn write_sorted(members: &mut Vec<SortedMember>, store: &Arc<dyn PageStore>) -> 
     members.sort_unstable();
     let (mut blocks, mut block) = (PageQueue::default(), Vec::new());
     for (_, name, score) in members.drain(..) {
-        if block.len() >= BLOCK_SIZE {
+        if block.len() >= BLOCK_SIZE.get() {
             blocks.push(store, &block);
             block.clear();
         }
@@ -48,12 +49,12 @@ fn read_sorted(mut blocks: PageQueue) -> impl Iterator<Item = SortedMember> {
 
 impl Collection {
     /// Drops the score index, until it is [built](Self::build_score_index) again.
-    pub(in crate::value) fn drop_score_index(&mut self) {
+    pub(crate) fn drop_score_index(&mut self) {
         self.score_index = None;
     }
 
     /// Builds the score index of a large sorted set within the memory that `cap` allows.
-    pub(in crate::value) fn build_score_index(&mut self, cap: &MemoryCap) {
+    pub(crate) fn build_score_index(&mut self, cap: &MemoryCap) {
         if self.kind != ValueKind::Zset || !self.is_large() {
             return;
         }

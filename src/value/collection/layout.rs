@@ -2,8 +2,8 @@
 
 use smallvec::SmallVec;
 
-use crate::base::hash::HashSeed;
-use crate::value::view::ValueKind;
+use crate::view::ValueKind;
+use kvorum_base::hash::HashSeed;
 
 use super::Collection;
 use super::cell::score_of;
@@ -141,7 +141,7 @@ impl Collection {
 
     /// Reorders the elements by another hash seed.
     #[inline]
-    pub(in crate::value) fn set_seed(&mut self, seed: HashSeed) {
+    pub(crate) fn set_seed(&mut self, seed: HashSeed) {
         if self.seed != seed {
             self.reorder(seed);
         }

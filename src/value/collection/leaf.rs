@@ -20,15 +20,16 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::Actor;
-use crate::base::prefetch::prefetch_all;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
-use crate::value::compressed::PackedBytes;
-use crate::value::element::{BASIC_NAME_SIZE, list_name, split_list_name};
-use crate::value::register::{Register, decode_packed};
-use crate::value::view::ValueKind;
+use crate::compressed::PackedBytes;
+use crate::element::{BASIC_NAME_SIZE, list_name, split_list_name};
+use crate::register::{Register, decode_packed};
+use crate::view::ValueKind;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::Actor;
+use kvorum_base::prefetch::prefetch_all;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::unlikely;
+use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 
 use super::capacity::{copy_fitted, remove_range, round_to_size_class, shrink_if_sparse, splice};
 use super::chunk_list::ElementRun;
@@ -43,18 +44,18 @@ const SPECIAL: u8 = 8;
 const ACTOR_SHIFT: u8 = 4;
 
 /// Capacity of a collection's actor table.
-pub(in crate::value) const ACTORS_MAX: usize = 15;
+pub(crate) const ACTORS_MAX: usize = 15;
 
 /// A few elements, packed into one byte buffer.
 #[derive(Clone, Debug, Default)]
-pub(in crate::value) struct Leaf {
-    pub(in crate::value) bytes: Vec<u8>,
+pub(crate) struct Leaf {
+    pub(crate) bytes: Vec<u8>,
     /// The origin that timestamps are encoded relative to.
     pub(super) hlc: u64,
     /// For a list, the origin of positions, in steps. Otherwise the lowest hash that belongs in
     /// this leaf.
     pub(super) lower: u64,
-    pub(in crate::value) count: u32,
+    pub(crate) count: u32,
     /// Cached index and offset of one element; both zero if there is none.
     pub(super) offset_hint: OffsetHint,
 }
@@ -96,21 +97,21 @@ impl ElementRun for Leaf {
 
 /// The per-collection data needed to decode a leaf.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::value) struct LeafContext<'a> {
-    pub(in crate::value) kind: ValueKind,
-    pub(in crate::value) actors: &'a [Actor],
+pub(crate) struct LeafContext<'a> {
+    pub(crate) kind: ValueKind,
+    pub(crate) actors: &'a [Actor],
 }
 
 /// An element's name, without its type.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::value) enum ElementName<'a> {
+pub(crate) enum ElementName<'a> {
     Explicit(&'a [u8]),
     /// A list element's name, derived from its position and dot.
     Derived([u8; BASIC_NAME_SIZE]),
 }
 
 impl ElementName<'_> {
-    pub(in crate::value) fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         match self {
             ElementName::Explicit(bytes) => bytes,
             ElementName::Derived(bytes) => bytes,
@@ -120,7 +121,7 @@ impl ElementName<'_> {
 
 /// The stored content of an element.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::value) enum Cell<'a> {
+pub(crate) enum Cell<'a> {
     /// One value without increments.
     Single { dot: Dot, value: PackedBytes<'a>, expire_at: Option<UnixMs> },
     /// An encoded register.
@@ -129,7 +130,7 @@ pub(in crate::value) enum Cell<'a> {
 
 /// An update to one element.
 #[derive(Clone, Debug)]
-pub(in crate::value) enum CellUpdate<'a> {
+pub(crate) enum CellUpdate<'a> {
     /// Leave the element unchanged.
     Keep,
     /// Remove the element.
@@ -167,10 +168,10 @@ impl CellUpdate<'_> {
 /// An ordinary list element: its position and dot make up its name, and its value is neither empty
 /// nor compressed.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::value) struct PlainItem<'a> {
-    pub(in crate::value) step: u64,
-    pub(in crate::value) dot: Dot,
-    pub(in crate::value) value: &'a [u8],
+pub(crate) struct PlainItem<'a> {
+    pub(crate) step: u64,
+    pub(crate) dot: Dot,
+    pub(crate) value: &'a [u8],
 }
 
 impl<'a> PlainItem<'a> {
@@ -186,22 +187,22 @@ impl<'a> PlainItem<'a> {
         })
     }
 
-    pub(in crate::value) fn name(&self) -> [u8; BASIC_NAME_SIZE] {
+    pub(crate) fn name(&self) -> [u8; BASIC_NAME_SIZE] {
         list_name(self.step, self.dot)
     }
 
-    pub(in crate::value) const fn update(&self) -> CellUpdate<'a> {
+    pub(crate) const fn update(&self) -> CellUpdate<'a> {
         CellUpdate::Single { dot: self.dot, value: PackedBytes::raw(self.value), expire_at: None }
     }
 }
 
 /// An element in a leaf.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::value) struct LeafItem<'a> {
-    pub(in crate::value) name: ElementName<'a>,
-    pub(in crate::value) cell: Cell<'a>,
+pub(crate) struct LeafItem<'a> {
+    pub(crate) name: ElementName<'a>,
+    pub(crate) cell: Cell<'a>,
     /// Offset of the next element.
-    pub(in crate::value) end: usize,
+    pub(crate) end: usize,
 }
 
 /// Maximum bytes per element in addition to name and value.
@@ -214,19 +215,19 @@ const LIST_ELEMENT_OVERHEAD: usize = 10;
 const COMMON_SIZE_MAX: usize = 512;
 
 /// Zigzag-encodes the difference from `from`, so that nearby values give small numbers.
-pub(in crate::value) fn zigzag(value: u64, from: u64) -> u64 {
+pub(crate) fn zigzag(value: u64, from: u64) -> u64 {
     let by = value.wrapping_sub(from) as i64;
     (by << 1 ^ by >> 63) as u64
 }
 
 /// The inverse of `zigzag`.
-pub(in crate::value) fn unzigzag(by: u64, from: u64) -> u64 {
+pub(crate) fn unzigzag(by: u64, from: u64) -> u64 {
     from.wrapping_add(by >> 1 ^ (by & 1).wrapping_neg())
 }
 
 /// Reads a varint. Bytes are validated on arrival, so a bad one here means memory corruption.
 #[inline]
-pub(in crate::value) fn varint(bytes: &[u8], at: &mut usize) -> u64 {
+pub(crate) fn varint(bytes: &[u8], at: &mut usize) -> u64 {
     let first = bytes[*at];
     let value;
     (value, *at) = if first < 0x80 { (first.into(), *at + 1) } else { long_varint(bytes, *at) };
@@ -250,7 +251,7 @@ fn long_varint(bytes: &[u8], mut at: usize) -> (u64, usize) {
 
 /// Skips a varint, examining eight bytes at once, because timestamps are long.
 #[inline]
-pub(in crate::value) fn skip_varint(bytes: &[u8], at: &mut usize) {
+pub(crate) fn skip_varint(bytes: &[u8], at: &mut usize) {
     if let Some(eight) = bytes[*at..].first_chunk::<8>() {
         let ends = !u64::from_le_bytes(*eight) & 0x8080_8080_8080_8080;
         if ends != 0 {
@@ -264,16 +265,16 @@ pub(in crate::value) fn skip_varint(bytes: &[u8], at: &mut usize) {
 
 /// The elements of a leaf, borrowed from it or from an encoded entry.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::value) struct LeafView<'a> {
-    pub(in crate::value) bytes: &'a [u8],
-    pub(in crate::value) hlc: u64,
-    pub(in crate::value) lower: u64,
+pub(crate) struct LeafView<'a> {
+    pub(crate) bytes: &'a [u8],
+    pub(crate) hlc: u64,
+    pub(crate) lower: u64,
 }
 
 impl<'a> LeafView<'a> {
     /// The element at an offset.
     #[inline(never)]
-    pub(in crate::value) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
+    pub(crate) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
         self.item_inlined(context, at)
     }
 
@@ -323,7 +324,7 @@ impl<'a> LeafView<'a> {
     }
 
     /// The offset of the named element of a hash or set.
-    pub(in crate::value) fn find(&self, kind: ValueKind, name: &[u8]) -> Option<usize> {
+    pub(crate) fn find(&self, kind: ValueKind, name: &[u8]) -> Option<usize> {
         debug_assert!(!kind.is_ordered_by_name(), "a list's names are in order");
         let bytes = self.bytes;
         // Each element tells where the next is, so their cache misses would not overlap.
@@ -344,7 +345,7 @@ impl<'a> LeafView<'a> {
 
     /// The offset of the element after the one at `at`.
     #[inline]
-    pub(in crate::value) fn next_offset(&self, kind: ValueKind, mut at: usize) -> usize {
+    pub(crate) fn next_offset(&self, kind: ValueKind, mut at: usize) -> usize {
         let bytes = self.bytes;
         let head = bytes[at];
         at += 1;
@@ -357,7 +358,7 @@ impl<'a> LeafView<'a> {
 
     /// The offset of the element that is `count` after the one at `at`.
     #[inline(never)]
-    pub(in crate::value) fn skip(&self, kind: ValueKind, mut at: usize, count: usize) -> usize {
+    pub(crate) fn skip(&self, kind: ValueKind, mut at: usize, count: usize) -> usize {
         if !kind.is_ordered_by_name() {
             return (0..count).fold(at, |at, _| self.next_offset(kind, at));
         }
@@ -403,7 +404,7 @@ impl<'a> LeafView<'a> {
     /// Where the name of the sorted set member at `at` is, its score unless that needs decoding,
     /// and the offset of the next one.
     #[inline]
-    pub(in crate::value) fn member(&self, mut at: usize) -> (Range<usize>, Option<f64>, usize) {
+    pub(crate) fn member(&self, mut at: usize) -> (Range<usize>, Option<f64>, usize) {
         let head = self.bytes[at];
         at += 1;
         let len = varint(self.bytes, &mut at) as usize;
@@ -449,7 +450,7 @@ impl Leaf {
 
     /// Makes this a copy of `count` elements, and keeps its allocation.
     #[inline]
-    pub(in crate::value) fn refill(&mut self, elements: LeafView<'_>, count: u32) {
+    pub(crate) fn refill(&mut self, elements: LeafView<'_>, count: u32) {
         self.bytes.clear();
         self.bytes.extend_from_slice(elements.bytes);
         (self.hlc, self.lower, self.count) = (elements.hlc, elements.lower, count);
@@ -463,13 +464,13 @@ impl Leaf {
     }
 
     #[inline]
-    pub(in crate::value) fn view(&self) -> LeafView<'_> {
+    pub(crate) fn view(&self) -> LeafView<'_> {
         LeafView { bytes: &self.bytes, hlc: self.hlc, lower: self.lower }
     }
 
     /// The element at an offset.
     #[inline]
-    pub(in crate::value) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'_> {
+    pub(crate) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'_> {
         self.view().item(context, at)
     }
 
@@ -479,7 +480,7 @@ impl Leaf {
     }
 
     /// The position of a list element, unless its name is explicit.
-    pub(in crate::value) fn list_position(&self, at: usize) -> Option<u64> {
+    pub(crate) fn list_position(&self, at: usize) -> Option<u64> {
         let is_position = self.bytes[at] & SPECIAL == 0;
         is_position.then(|| unzigzag(varint(&self.bytes, &mut (at + 1)), self.lower))
     }
@@ -558,7 +559,7 @@ impl Leaf {
 
     /// The same for a name that is probably at or beyond an end.
     #[inline(never)]
-    pub(in crate::value) fn find_near_ends(
+    pub(crate) fn find_near_ends(
         &self,
         context: LeafContext<'_>,
         name: &[u8],
@@ -577,7 +578,7 @@ impl Leaf {
     /// Compares the name of the list element at an offset with `name`. Their first eight bytes
     /// mostly decide, and need no decoding of the element.
     #[inline]
-    pub(in crate::value) fn compare_name(
+    pub(crate) fn compare_name(
         &self,
         context: LeafContext<'_>,
         at: usize,
@@ -597,7 +598,7 @@ impl Leaf {
     }
 
     /// The offset of the element at an index.
-    pub(in crate::value) fn offset(&self, kind: ValueKind, index: usize) -> usize {
+    pub(crate) fn offset(&self, kind: ValueKind, index: usize) -> usize {
         if index >= self.count as usize {
             return self.bytes.len();
         }
@@ -611,7 +612,7 @@ impl Leaf {
     }
 
     /// Replaces the bytes from `start` to `end` with an element.
-    pub(in crate::value) fn write(
+    pub(crate) fn write(
         &mut self,
         context: LeafContext<'_>,
         start: usize,

@@ -55,10 +55,11 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::Actor;
-use crate::base::time::UnixMs;
-use crate::base::wire::{ByteCounter, Cursor, WireError, WireWrite};
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::Actor;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_base::wire::{ByteCounter, Cursor, WireError, WireWrite};
 
 use super::collection::leaf::LeafView;
 use super::digest::TermHasher;

@@ -1,4 +1,4 @@
-//! Scans by name, of a collection that is [ordered by name](crate::value::view::ValueKind).
+//! Scans by name, of a collection that is [ordered by name](crate::view::ValueKind).
 //!
 //! The chunk in which a scan starts is loaded. Later ones that are paged out stay so.
 
@@ -6,18 +6,14 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
+use kvorum_base::id::Actor;
 
 use super::Collection;
 use super::leaf::{Cell, ElementName, Leaf, LeafItem};
 
 impl Collection {
     /// Visits the elements from the name `from` on, while `visit` returns `true`.
-    pub(in crate::value) fn scan_from(
-        &self,
-        from: &[u8],
-        mut visit: impl FnMut(&[u8], &Cell<'_>) -> bool,
-    ) {
+    pub(crate) fn scan_from(&self, from: &[u8], mut visit: impl FnMut(&[u8], &Cell<'_>) -> bool) {
         let context = self.leaf_context();
         let (position, found) =
             if from.is_empty() { (self.chunks.first(), Err(0)) } else { self.find(from) };
@@ -38,7 +34,7 @@ impl Collection {
 
     /// Visits the elements in a range of names, while `visit` returns `true`. It may skip those whose
     /// `measure` is above `limit`. Measures are cached, so all calls must pass the same function.
-    pub(in crate::value) fn scan_pruned(
+    pub(crate) fn scan_pruned(
         &self,
         names: Range<&[u8]>,
         (limit, measure): (u64, impl Fn(&Cell<'_>) -> u64),
@@ -57,7 +53,7 @@ impl Collection {
 
     /// Visits the elements before the name `end`, or all, in reverse order while `visit` returns
     /// `true`.
-    pub(in crate::value) fn scan_before(
+    pub(crate) fn scan_before(
         &self,
         end: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], &Cell<'_>) -> bool,
@@ -78,13 +74,13 @@ impl Collection {
     }
 
     /// The name of the last element.
-    pub(in crate::value) fn last_name(&self) -> Option<ElementName<'_>> {
+    pub(crate) fn last_name(&self) -> Option<ElementName<'_>> {
         let leaf = (!self.is_empty()).then(|| self.chunks.run(self.chunks.last()))?;
         Some(leaf.item(self.leaf_context(), self.last_offset()).name)
     }
 
     /// The author of the last element, if that is known without decoding it.
-    pub(in crate::value) fn last_author(&self) -> Option<Actor> {
+    pub(crate) fn last_author(&self) -> Option<Actor> {
         let leaf = (!self.is_empty()).then(|| self.chunks.run(self.chunks.last()))?;
         leaf.author(&self.actors, self.last_offset())
     }

@@ -1,16 +1,17 @@
 //! The index of a stream's pending deliveries by their owners, the consumers.
 //!
 //! It is derived from the elements, and neither stored nor replicated, so it agrees with them after
-//! any merge. Its [keys](crate::value::stream::pending) are kept in a score index with equal scores,
+//! any merge. Its [keys](crate::stream::pending) are kept in a score index with equal scores,
 //! which counts ranges and is paged like the elements.
 //!
 //! A stream whose consumers keep up has few pending deliveries. It has no keys, and is scanned.
 
 use std::ops::Range;
 
-use crate::value::stream::name::PENDING;
-use crate::value::stream::pending::owner_key;
-use crate::value::view::ValueKind;
+use crate::stream::name::PENDING;
+use crate::stream::pending::owner_key;
+use crate::view::ValueKind;
+use kvorum_base::threshold::Threshold;
 
 use super::Collection;
 use super::cell::text_of;
@@ -18,7 +19,7 @@ use super::leaf::Cell;
 use super::score_index::ScoreIndex;
 
 /// The keys are built above this many pending deliveries, and dropped when none is left.
-const UNINDEXED_MAX: usize = if cfg!(test) { 8 } else { 256 };
+const UNINDEXED_MAX: Threshold = Threshold { product: 256, tests: 8 };
 
 /// The index of a stream that has outgrown one leaf.
 #[derive(Clone, Debug)]
@@ -46,21 +47,21 @@ impl OwnerIndex {
 
 /// A read-only handle to the keys.
 #[derive(Clone, Copy)]
-pub(in crate::value) struct OwnerKeys<'a>(&'a ScoreIndex);
+pub(crate) struct OwnerKeys<'a>(&'a ScoreIndex);
 
 impl<'a> OwnerKeys<'a> {
     /// The number of smaller keys.
-    pub(in crate::value) fn rank(self, key: &[u8]) -> usize {
+    pub(crate) fn rank(self, key: &[u8]) -> usize {
         self.0.count_below(|_, other| other < key)
     }
 
     /// The key of this rank.
-    pub(in crate::value) fn at(self, rank: usize) -> Option<&'a [u8]> {
+    pub(crate) fn at(self, rank: usize) -> Option<&'a [u8]> {
         self.0.iter_from(rank).next().map(|(_, key)| key)
     }
 
     /// Like [`Collection::scan_pruned`].
-    pub(in crate::value) fn scan_pruned(
+    pub(crate) fn scan_pruned(
         self,
         keys: Range<&[u8]>,
         limit: (u64, impl Fn(&[u8]) -> u64),
@@ -72,7 +73,7 @@ impl<'a> OwnerKeys<'a> {
 
 impl Collection {
     /// The keys of a stream with many pending deliveries.
-    pub(in crate::value) fn owner_keys(&self) -> Option<OwnerKeys<'_>> {
+    pub(crate) fn owner_keys(&self) -> Option<OwnerKeys<'_>> {
         self.owner_index.as_ref()?.keys.as_ref().map(OwnerKeys)
     }
 
@@ -84,7 +85,7 @@ impl Collection {
         index.pending_count += 1;
         if let (Some(keys), Some(key)) = (&mut index.keys, key) {
             keys.insert(0.0, &key);
-        } else if index.pending_count > UNINDEXED_MAX {
+        } else if index.pending_count > UNINDEXED_MAX.get() {
             self.rebuild_owner_index();
         }
     }
@@ -100,7 +101,7 @@ impl Collection {
             OwnerIndex::covers(name)
         });
         let pending_count = keys.len();
-        let keys = (pending_count > UNINDEXED_MAX).then(|| {
+        let keys = (pending_count > UNINDEXED_MAX.get()).then(|| {
             keys.sort_unstable();
             ScoreIndex::from_sorted(keys.iter().map(|key| (0.0, &key[..])))
         });

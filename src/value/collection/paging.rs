@@ -1,14 +1,14 @@
-//! [Paging](crate::value::paging) of a collection's leaves and index.
+//! [Paging](crate::paging) of a collection's leaves and index.
 //!
 //! ```text
 //! page of leaves   { hlc u64 │ lower u64 │ count varint │ capacity varint │ bytes, prefixed } …
 //! ```
 
-use crate::base::relocation::RelocationStep;
-use crate::base::time::Dot;
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::value::compressed::PackedBytes;
-use crate::value::paging::{PAGED_SIZE_MIN, PageSweep};
+use crate::compressed::PackedBytes;
+use crate::paging::{PAGED_SIZE_MIN, PageSweep};
+use kvorum_base::relocation::RelocationStep;
+use kvorum_base::time::Dot;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::Collection;
 use super::cell::for_each_cell_dot;
@@ -62,22 +62,22 @@ impl Collection {
     }
 
     /// The memory of the chunks that have a page.
-    pub(in crate::value) fn memory_in_store(&self) -> usize {
+    pub(crate) fn memory_in_store(&self) -> usize {
         self.chunks.memory_in_store() + self.paged_index().map_or(0, ScoreIndex::memory_in_store)
     }
 
     /// Whether any chunk has a page.
-    pub(in crate::value) fn has_pages(&self) -> bool {
+    pub(crate) fn has_pages(&self) -> bool {
         self.chunks.has_pages() || self.paged_index().is_some_and(ScoreIndex::has_pages)
     }
 
     /// Whether the collection goes to disk by chunks.
-    pub(in crate::value) fn is_paged_by_chunks(&self) -> bool {
-        self.used_bytes >= PAGED_SIZE_MIN && self.is_large() || self.has_pages()
+    pub(crate) fn is_paged_by_chunks(&self) -> bool {
+        self.used_bytes >= PAGED_SIZE_MIN.get() && self.is_large() || self.has_pages()
     }
 
     /// Advances the CLOCK hand. Returns whether it has passed all chunks.
-    pub(in crate::value) fn page_out(&mut self, sweep: &mut PageSweep<'_>) -> bool {
+    pub(crate) fn page_out(&mut self, sweep: &mut PageSweep<'_>) -> bool {
         let context = LeafContext { kind: self.kind, actors: &self.actors };
         let head =
             |leaf: &Leaf| (context.kind.is_ordered_by_name()).then(|| head_of(leaf, context));
@@ -86,7 +86,7 @@ impl Collection {
     }
 
     /// Returns the CLOCK hand to the first chunk.
-    pub(in crate::value) fn rewind_hand(&mut self) {
+    pub(crate) fn rewind_hand(&mut self) {
         self.chunks.rewind_hand();
         self.paged_index_mut().into_iter().for_each(ScoreIndex::rewind_hand);
     }

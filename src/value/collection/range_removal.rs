@@ -1,9 +1,9 @@
-//! Index ranges of a list or a sorted set, for [range removals](crate::value::range_removal).
+//! Index ranges of a list or a sorted set, for [range removals](crate::range_removal).
 
 use std::ops::Range;
 
-use crate::value::element::OwnedName;
-use crate::value::view::ValueKind;
+use crate::element::OwnedName;
+use crate::view::ValueKind;
 
 use super::Collection;
 use super::cell::{digest_of, score_of};
@@ -11,7 +11,7 @@ use super::leaf::{Cell, CellUpdate, Leaf, LeafContext};
 use super::score_index::compare_members;
 
 /// A place in the order of a sorted set or, with a score of zero, of a list.
-pub(in crate::value) type SortKey = (f64, OwnedName);
+pub(crate) type SortKey = (f64, OwnedName);
 
 /// Members whose leaves are prefetched together.
 const BATCH_LEN: usize = 32;
@@ -21,7 +21,7 @@ const SWEPT_SHARE_MIN: usize = 16;
 
 impl Collection {
     /// The place of the element at an index, which must exist.
-    pub(in crate::value) fn sort_key_at(&self, index: usize) -> SortKey {
+    pub(crate) fn sort_key_at(&self, index: usize) -> SortKey {
         if self.kind == ValueKind::Zset && !self.is_large() {
             let (score, name) = self.small_elements().member_at(index);
             return (score, OwnedName::from_slice(name));
@@ -35,7 +35,7 @@ impl Collection {
     }
 
     /// The number of elements before a place, and at it if `is_inclusive`.
-    pub(in crate::value) fn count_up_to(&self, place: &SortKey, is_inclusive: bool) -> usize {
+    pub(crate) fn count_up_to(&self, place: &SortKey, is_inclusive: bool) -> usize {
         let is_below = |score: f64, name: &[u8]| {
             let order = compare_members((score, name), (place.0, &place.1));
             order.is_lt() || is_inclusive && order.is_eq()
@@ -56,7 +56,7 @@ impl Collection {
     }
 
     /// Visits the elements in an index range, in the order of the list or sorted set.
-    pub(in crate::value) fn for_each_ranked(
+    pub(crate) fn for_each_ranked(
         &self,
         indexes: Range<usize>,
         mut visit: impl FnMut(&[u8], &Cell<'_>),
@@ -105,7 +105,7 @@ impl Collection {
     /// Removes the elements in an index range of a list or sorted set, and visits each in any
     /// order.
     #[inline(never)]
-    pub(in crate::value) fn remove_ranked(
+    pub(crate) fn remove_ranked(
         &mut self,
         indexes: Range<usize>,
         mut visit: impl FnMut(&[u8], &Cell<'_>),

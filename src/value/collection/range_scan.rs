@@ -5,10 +5,10 @@
 
 use std::ops::RangeInclusive;
 
-use crate::base::hash::Digest;
-use crate::value::digest::TermHasher;
-use crate::value::element::position_in_steps;
-use crate::value::view::ValueKind;
+use crate::digest::TermHasher;
+use crate::element::position_in_steps;
+use crate::view::ValueKind;
+use kvorum_base::hash::Digest;
 
 use super::cell::{cell_to_update, digest_of};
 use super::leaf::{Cell, CellUpdate, Leaf, LeafItem};
@@ -105,12 +105,12 @@ impl Collection {
     }
 
     /// Where a range that starts at `from` and has about `size` bytes is followed by the next.
-    pub(in crate::value) fn next_range_start(&self, from: u64, size: usize) -> Option<u64> {
+    pub(crate) fn next_range_start(&self, from: u64, size: usize) -> Option<u64> {
         self.visit_range(&(from..=u64::MAX), size, |item| size_of_item(&item))
     }
 
     /// Whether the elements in these ranges have more than about `size` bytes.
-    pub(in crate::value) fn exceeds_in(&self, ranges: &[RangeInclusive<u64>], size: usize) -> bool {
+    pub(crate) fn exceeds_in(&self, ranges: &[RangeInclusive<u64>], size: usize) -> bool {
         let mut total = 0;
         ranges.iter().any(|range| {
             self.visit_range(range, size - total, |item| {
@@ -123,7 +123,7 @@ impl Collection {
 
     /// A copy, only for encoding, of about `size` bytes of elements from the order key `from` on.
     /// Also returns where the rest starts.
-    pub(in crate::value) fn copy_part(&self, from: u64, size: usize) -> (Collection, Option<u64>) {
+    pub(crate) fn copy_part(&self, from: u64, size: usize) -> (Collection, Option<u64>) {
         let mut part = Collection::for_appending(self.kind, self.seed, size);
         let next = self.visit_range(&(from..=u64::MAX), size, |item| {
             part.append(item.name.bytes(), &cell_to_update(&item.cell));
@@ -133,7 +133,7 @@ impl Collection {
     }
 
     /// Calls `change` with each element in a range, and returns the updates other than `Keep`.
-    pub(in crate::value) fn collect_updates(
+    pub(crate) fn collect_updates(
         &self,
         range: &RangeInclusive<u64>,
         mut change: impl FnMut(&[u8], &Cell<'_>) -> CellUpdate<'static>,
@@ -150,7 +150,7 @@ impl Collection {
     }
 
     /// The digest of a range, stopping after about `limit` elements.
-    pub(in crate::value) fn summarize_range(
+    pub(crate) fn summarize_range(
         &self,
         hasher: TermHasher,
         range: &RangeInclusive<u64>,
@@ -166,7 +166,7 @@ impl Collection {
     }
 
     /// The names in a range.
-    pub(in crate::value) fn names_in(&self, range: &RangeInclusive<u64>) -> Vec<Vec<u8>> {
+    pub(crate) fn names_in(&self, range: &RangeInclusive<u64>) -> Vec<Vec<u8>> {
         let mut names = Vec::new();
         self.visit_range(range, usize::MAX, |item| {
             names.push(item.name.bytes().to_vec());
@@ -176,7 +176,7 @@ impl Collection {
     }
 
     /// A copy with only the elements in these ranges.
-    pub(in crate::value) fn copy_ranges(&self, ranges: &[RangeInclusive<u64>]) -> Collection {
+    pub(crate) fn copy_ranges(&self, ranges: &[RangeInclusive<u64>]) -> Collection {
         let mut part = Collection::new(self.kind, self.seed);
         for range in ranges {
             self.visit_range(range, usize::MAX, |item| {

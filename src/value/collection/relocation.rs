@@ -1,7 +1,7 @@
-//! [Relocation](crate::base::relocation) of the chunks of collections, in steps.
+//! [Relocation](kvorum_base::relocation) of the chunks of collections, in steps.
 
-use crate::base::relocation::RelocationStep;
-use crate::value::entry::Entry;
+use crate::entry::Entry;
+use kvorum_base::relocation::RelocationStep;
 
 use super::Collection;
 

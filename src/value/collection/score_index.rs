@@ -8,10 +8,10 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::prefetch::prefetch_all;
-use crate::base::relocation::RelocationStep;
-use crate::base::wire::{Cursor, StackBuffer, WireError, WireWrite};
-use crate::value::paging::PageSweep;
+use crate::paging::PageSweep;
+use kvorum_base::prefetch::prefetch_all;
+use kvorum_base::relocation::RelocationStep;
+use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 
 use super::capacity::{copy_fitted, shrink_if_sparse, splice};
 use super::chunk::PagedRun;
@@ -118,7 +118,7 @@ impl<'a> Iterator for ScoreRunIter<'a> {
 
 /// The order of a sorted set. Scores are never NaN, and both zeros compare equal.
 #[inline]
-pub(in crate::value) fn compare_members(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
+pub(crate) fn compare_members(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
     a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
 }
 

@@ -3,7 +3,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use crate::base::relocation::RelocationStep;
+use kvorum_base::relocation::RelocationStep;
 
 /// The items follow a gap of placeholders.
 #[derive(Clone, Debug)]

@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::hash::HashSeed;
-use crate::base::time::Hlc;
-use crate::value::element::position_in_steps;
+use crate::element::position_in_steps;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::time::Hlc;
 
 use super::cell::for_each_cell_dot;
 use super::leaf::{Leaf, LeafContext, LeafItem};

@@ -9,11 +9,11 @@ use super::cell::score_of;
 use super::leaf::CellUpdate;
 use super::score_index::compare_members;
 use super::*;
-use crate::base::time::{Dot, Hlc};
-use crate::value::compressed::PackedBytes;
-use crate::value::element::{FIRST_STEP, list_name, name_between};
-use crate::value::mutation::Amount;
-use crate::value::register::Register;
+use crate::compressed::PackedBytes;
+use crate::element::{FIRST_STEP, list_name, name_between};
+use crate::mutation::Amount;
+use crate::register::Register;
+use kvorum_base::time::{Dot, Hlc};
 
 const HASHER: TermHasher = TermHasher { seed: HashSeed(3), key_hash: 9 };
 

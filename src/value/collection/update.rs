@@ -1,13 +1,14 @@
 //! Collection updates: inserts, replaces or removes one element, and keeps the digest, sizes and
 //! indexes up to date.
 
-use crate::base::branch_hint::cold_path;
-use crate::base::hash::Digest;
-use crate::base::time::Dot;
-use crate::value::element::{
+use crate::element::{
     FIRST_STEP, NameTooLong, OwnedName, list_name, name_between, position_in_steps,
 };
-use crate::value::view::ValueKind;
+use crate::view::ValueKind;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::hash::Digest;
+use kvorum_base::time::Dot;
+use kvorum_base::unlikely;
 
 use super::cell::{
     decode_score, digest_of, digest_of_register, expiry_of, for_each_cell_dot, score_of,
@@ -37,7 +38,7 @@ impl ElementPlace {
 
 impl Collection {
     /// Updates the named element: `act` receives its current cell and returns the update.
-    pub(in crate::value) fn update<'n>(
+    pub(crate) fn update<'n>(
         &mut self,
         name: &[u8],
         act: impl FnOnce(Option<&Cell<'_>>) -> CellUpdate<'n>,
@@ -49,12 +50,7 @@ impl Collection {
 
     /// Replaces or removes the named element, and appends the dots that it had to `replaced`.
     #[inline(never)]
-    pub(in crate::value) fn replace(
-        &mut self,
-        name: &[u8],
-        new: &CellUpdate<'_>,
-        replaced: &mut Vec<Dot>,
-    ) {
+    pub(crate) fn replace(&mut self, name: &[u8], new: &CellUpdate<'_>, replaced: &mut Vec<Dot>) {
         let (place, cell) = self.locate(name);
         if let Some(cell) = &cell {
             for_each_cell_dot(cell, |dot| replaced.push(dot));
@@ -114,7 +110,7 @@ impl Collection {
     }
 
     /// Removes up to `count` list elements from `index` on, and visits each.
-    pub(in crate::value) fn remove_range(
+    pub(crate) fn remove_range(
         &mut self,
         index: usize,
         mut count: usize,
@@ -153,11 +149,7 @@ impl Collection {
     }
 
     /// The name for an element that `dot` pushes at the front or back of a list.
-    pub(in crate::value) fn name_for_push(
-        &self,
-        first: bool,
-        dot: Dot,
-    ) -> Result<OwnedName, NameTooLong> {
+    pub(crate) fn name_for_push(&self, first: bool, dot: Dot) -> Result<OwnedName, NameTooLong> {
         if self.is_empty() {
             return Ok(OwnedName::from_slice(&list_name(FIRST_STEP, dot)));
         }
@@ -182,7 +174,7 @@ impl Collection {
 
     /// Pushes an element at the front or back of a list or a stream.
     #[inline(never)]
-    pub(in crate::value) fn push(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
+    pub(crate) fn push(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
         let is_indexed = self.kind == ValueKind::Stream && OwnerIndex::covers(name);
         match PlainItem::of(name, new).filter(|_| !is_indexed) {
             Some(item) => self.push_plain(first, &[item]),
@@ -192,7 +184,7 @@ impl Collection {
 
     /// Pushes elements one after the other, and accounts once for each leaf.
     #[inline(never)]
-    pub(in crate::value) fn push_plain(&mut self, first: bool, mut items: &[PlainItem<'_>]) {
+    pub(crate) fn push_plain(&mut self, first: bool, mut items: &[PlainItem<'_>]) {
         while let Some(next) = items.first() {
             let mut count = self.fill_end_leaf(first, items);
             if unlikely!(count == 0) {
@@ -246,7 +238,7 @@ impl Collection {
     }
 
     /// Removes a list's first or last element, and returns its name. Its dots join `replaced`.
-    pub(in crate::value) fn pop(&mut self, first: bool, replaced: &mut Vec<Dot>) -> OwnedName {
+    pub(crate) fn pop(&mut self, first: bool, replaced: &mut Vec<Dot>) -> OwnedName {
         let (position, at) = self.locate_pop(first);
         let item = self.chunks.run(position).item(self.leaf_context(), at);
         let name = OwnedName::from_slice(item.name.bytes());
@@ -395,7 +387,7 @@ impl Collection {
     }
 
     /// Calls `change` with each element's name and cell, and applies the updates it returns.
-    pub(in crate::value) fn update_all(
+    pub(crate) fn update_all(
         &mut self,
         mut change: impl FnMut(&[u8], &Cell<'_>) -> CellUpdate<'static>,
     ) {

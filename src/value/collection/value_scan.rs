@@ -10,16 +10,12 @@ use super::cell::text_of;
 use super::leaf::{LeafContext, LeafView};
 
 /// Receives a value, and returns whether the scan goes on.
-pub(in crate::value) type ValueVisitor<'v> = &'v mut dyn FnMut(&[u8]) -> bool;
+pub(crate) type ValueVisitor<'v> = &'v mut dyn FnMut(&[u8]) -> bool;
 
 impl<'a> LeafView<'a> {
     /// The value at an offset, and the offset of the next one.
     #[inline]
-    pub(in crate::value) fn text(
-        &self,
-        context: LeafContext<'_>,
-        at: usize,
-    ) -> (Cow<'a, [u8]>, usize) {
+    pub(crate) fn text(&self, context: LeafContext<'_>, at: usize) -> (Cow<'a, [u8]>, usize) {
         match self.raw_value(context.kind, at) {
             Some((value, end)) => (Cow::Borrowed(value), end),
             None => self.decoded_text(context, at),
@@ -34,7 +30,7 @@ impl<'a> LeafView<'a> {
 
     /// Scans from an offset to the end. `None` if the visitor has ended the scan.
     #[inline(never)]
-    pub(in crate::value) fn scan_values(
+    pub(crate) fn scan_values(
         &self,
         context: LeafContext<'_>,
         mut at: usize,
@@ -49,7 +45,7 @@ impl<'a> LeafView<'a> {
 
     /// The same for the first `count` elements, last to first.
     #[inline(never)]
-    pub(in crate::value) fn scan_values_back(
+    pub(crate) fn scan_values_back(
         &self,
         context: LeafContext<'_>,
         count: usize,
@@ -65,18 +61,14 @@ impl<'a> LeafView<'a> {
 impl Collection {
     /// The value at an index.
     #[inline(never)]
-    pub(in crate::value) fn value_at(&self, index: usize) -> Option<Cow<'_, [u8]>> {
+    pub(crate) fn value_at(&self, index: usize) -> Option<Cow<'_, [u8]>> {
         let (position, within) = self.chunks.locate(index)?;
         let leaf = self.chunks.run(position).view();
         Some(leaf.text(self.leaf_context(), self.offset(position, within)).0)
     }
 
     /// Scans from an index to the end.
-    pub(in crate::value) fn scan_values(
-        &self,
-        index: usize,
-        visit: ValueVisitor<'_>,
-    ) -> Option<()> {
+    pub(crate) fn scan_values(&self, index: usize, visit: ValueVisitor<'_>) -> Option<()> {
         let (position, within) = self.chunks.locate(index)?;
         let (mut first, mut at) = (position.run(), self.offset(position, within));
         for chunk in position.chunk()..self.chunks.chunk_count() {
@@ -88,11 +80,7 @@ impl Collection {
     }
 
     /// Scans from an index back to the start.
-    pub(in crate::value) fn scan_values_back(
-        &self,
-        index: usize,
-        visit: ValueVisitor<'_>,
-    ) -> Option<()> {
+    pub(crate) fn scan_values_back(&self, index: usize, visit: ValueVisitor<'_>) -> Option<()> {
         let (position, within) = self.chunks.locate(index)?;
         let (mut leaf_count, mut count) = (Some(position.run() + 1), Some(within + 1));
         for chunk in (0..=position.chunk()).rev() {

@@ -1,9 +1,9 @@
 //! Membership tests for set algebra, where one input is scanned and the others are probed.
 
-use crate::value::collection::cell::to_element;
-use crate::value::collection::chunk_index::ChunkIndex;
-use crate::value::element::Element;
-use crate::value::view::ValueKind;
+use crate::collection::cell::to_element;
+use crate::collection::chunk_index::ChunkIndex;
+use crate::element::Element;
+use crate::view::ValueKind;
 
 use super::{CollectionView, ElementIter};
 

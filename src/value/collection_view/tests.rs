@@ -7,13 +7,13 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc};
-use crate::base::wire::Cursor;
-use crate::value::collection::Trust;
-use crate::value::collection::leaf::CellUpdate;
-use crate::value::compressed::PackedBytes;
+use crate::collection::Trust;
+use crate::collection::leaf::CellUpdate;
+use crate::compressed::PackedBytes;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::wire::Cursor;
 
 const SEED: HashSeed = HashSeed(5);
 

@@ -6,47 +6,20 @@ use bytes::BytesMut;
 use fastrand::Rng;
 use proptest::prelude::*;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::value::apply::Delta;
-use crate::value::entry::Entry;
-use crate::value::fragment::Fragment;
-use crate::value::mutation::{Amount, Edit, Expire, Mutation};
-use crate::value::packed_editor::{PackedBuffers, PackedEditor};
-use crate::value::packed_entry::PackedEntry;
-use crate::value::record::{Record, decode, encode_write};
-use crate::value::view::{ValueKind, ViewValue};
+use crate::entry::Entry;
+use crate::fixtures::assert_same_by_editor;
+use crate::mutation::{Amount, Edit, Expire, Mutation};
+use crate::packed_editor::{PackedBuffers, PackedEditor};
+use crate::packed_entry::PackedEntry;
+use crate::record::{decode, encode_write};
+use crate::view::{ValueKind, ViewValue};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
 use super::Editor;
 
 const SEED: HashSeed = HashSeed(0);
-
-/// Repeats by the editor a write that `Entry::apply` has made to `before`, and compares entry and
-/// delta. Returns the editor's record, if it accepts the write.
-pub(crate) fn assert_same_by_editor(
-    editor: &mut Editor,
-    (before, after): (&Entry, &Entry),
-    (mutation, dot, now): (&Mutation<'_>, Dot, UnixMs),
-    delta: &Delta,
-) -> Option<Vec<u8>> {
-    if !Editor::accepts(before, mutation, now) {
-        return None;
-    }
-    let (mut entry, mut unrecorded, mut bytes) = (before.clone(), before.clone(), BytesMut::new());
-    entry.cache_digest(SEED, 1);
-    editor.apply(&mut entry, mutation, dot, Some((b"k", &mut bytes))).unwrap();
-    editor.apply(&mut unrecorded, mutation, dot, None).unwrap();
-    assert_eq!((&entry, &unrecorded), (after, after), "{mutation:?}");
-    assert_eq!(entry.state_digest(SEED, 1), after.state_digest(SEED, 1));
-    let record = decode(&bytes).unwrap().1;
-    assert!(record.verify(), "{mutation:?}");
-    let Record::Delta(sent) = record.expanded() else { panic!("the editor writes fragments") };
-    let sorted =
-        Fragment::new(sent.dot(), sent.prev(), sent.entry().clone(), sent.removed().to_vec());
-    assert_eq!(&Delta::Fragment(sorted), delta, "{mutation:?}");
-    Some(bytes.to_vec())
-}
 
 fn random_edit(
     kind: ValueKind,

@@ -1,4 +1,4 @@
-//! Tests of paging, and what other tests of very large values share.
+//! Tests of paging, and the page store that other tests of this crate share.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -6,18 +6,14 @@ use std::sync::atomic::Ordering;
 use fastrand::Rng;
 use parking_lot::Mutex;
 
-use crate::base::hash::HashSeed;
-use crate::base::time::{Dot, Hlc};
-use crate::value::element::Element;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::tests::entry::{NOW, apply, dot};
-use crate::value::view::ValueKind;
+use crate::element::Element;
+use crate::fixtures::{KINDS, SEED, addition, filled, len_of, name};
+use crate::mutation::{Amount, Edit, Mutation};
+use crate::tests::entry::{NOW, apply, dot};
+use crate::view::ValueKind;
+use kvorum_base::time::{Dot, Hlc};
 
 use super::*;
-
-pub(crate) const SEED: HashSeed = HashSeed(42);
-pub(crate) const KINDS: [ValueKind; 4] =
-    [ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
 
 /// A page store in memory.
 #[derive(Debug, Default)]
@@ -58,32 +54,9 @@ pub(crate) fn memory_pages() -> Arc<dyn PageStore> {
     Arc::new(MemoryPages::default())
 }
 
-fn name(nth: usize) -> Vec<u8> {
-    format!("element {nth:032}").into_bytes()
-}
-
-/// The edit that adds element `nth`.
-pub(crate) fn addition(kind: ValueKind, nth: usize) -> Edit<'static> {
-    match kind {
-        ValueKind::List => Edit::PushRight(name(nth).into()),
-        ValueKind::Hash => Edit::field(name(nth), name(nth * 7)),
-        ValueKind::Zset => Edit::score(name(nth), (nth * 7_919 % 500) as f64),
-        _ => Edit::member(name(nth)),
-    }
-}
-
 /// The next write of `node` to `entry`.
 pub(crate) fn next_dot(entry: &Entry, node: u16) -> Dot {
     Dot { hlc: Hlc(entry.hlc_max().0 + 1), ..dot(1, node) }
-}
-
-/// A collection of `len` elements.
-pub(crate) fn filled(kind: ValueKind, len: usize) -> Entry {
-    let mut entry = Entry::new();
-    entry.set_seed(SEED);
-    apply(&mut entry, &Mutation::edit(kind, (0..len).map(|nth| addition(kind, nth))), dot(1, 1));
-    entry.cache_digest(SEED, 0);
-    entry
 }
 
 /// A random edit of a collection that has `len` elements, more than 100.
@@ -105,11 +78,6 @@ pub(crate) fn random_edit(rng: &mut Rng, kind: ValueKind, len: usize) -> Mutatio
         _ => addition(kind, nth),
     };
     Mutation::edit_one(kind, edit)
-}
-
-/// The number of elements.
-pub(crate) fn len_of(entry: &Entry) -> usize {
-    entry.collections.iter().map(Collection::len).sum()
 }
 
 /// What commands can read of a collection, by every route.

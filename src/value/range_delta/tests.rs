@@ -5,12 +5,12 @@ use std::borrow::Cow;
 
 use proptest::prelude::*;
 
-use crate::base::hash::Digest;
-use crate::base::id::Actor;
-use crate::base::rng::SplitMix64;
-use crate::base::time::UnixMs;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::record::{Record, decode, encode_range_delta};
+use crate::mutation::{Amount, Edit, Mutation};
+use crate::record::{Record, decode, encode_range_delta};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::Actor;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::UnixMs;
 
 use super::*;
 
@@ -97,10 +97,10 @@ impl ReplicaPair {
         let Ok(delta) = self.replicas[at].apply(&change, dot, NOW) else { return };
         let mut bytes = Vec::new();
         match delta {
-            crate::value::apply::Delta::Fragment(fragment) => {
-                crate::value::record::encode_delta(&mut bytes, b"k", &fragment);
+            crate::apply::Delta::Fragment(fragment) => {
+                crate::record::encode_delta(&mut bytes, b"k", &fragment);
             }
-            _ => crate::value::record::encode_full_state(&mut bytes, b"k", &self.replicas[at]),
+            _ => crate::record::encode_full_state(&mut bytes, b"k", &self.replicas[at]),
         }
         match self.rng.below(3) {
             0 => self.deliver(1 - at, &bytes),

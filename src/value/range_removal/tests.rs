@@ -2,10 +2,11 @@
 
 use fastrand::Rng;
 
-use crate::value::mutation::Mutation;
-use crate::value::paging::tests::{SEED, addition, filled, len_of, next_dot, random_edit};
-use crate::value::record::{decode, encode_write};
-use crate::value::tests::entry::{NOW, apply};
+use crate::fixtures::{SEED, addition, filled, len_of};
+use crate::mutation::Mutation;
+use crate::paging::tests::{next_dot, random_edit};
+use crate::record::{decode, encode_write};
+use crate::tests::entry::{NOW, apply};
 
 use super::*;
 
@@ -28,7 +29,7 @@ fn remove(
     let Mutation::Edit(edits) = &change else { unreachable!("edits") };
     let (mut twin, [mut record, mut by_name]) = (entry.clone(), [vec![], vec![]]);
     encode_write(&mut by_name, b"k", &apply(&mut twin, &change, dot), &twin);
-    assert!(entry.remove_ranges(b"k", (edits, REMOVED_MIN), (dot, NOW), &mut record));
+    assert!(entry.remove_ranges(b"k", (edits, REMOVED_MIN.get()), (dot, NOW), &mut record));
     assert!(*entry == twin && entry.digest(SEED, 0) == twin.digest(SEED, 0));
     [record, by_name]
 }

@@ -2,15 +2,14 @@
 
 use fastrand::Rng;
 
-use crate::base::time::Hlc;
-use crate::causality::watermark::Watermark;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::paging::tests::{
-    KINDS, SEED, filled, len_of, memory_pages, next_dot, observed, random_edit,
-};
-use crate::value::record::Record;
-use crate::value::tests::entry::{apply, dot, entry, reachable_states};
-use crate::value::view::ValueKind;
+use crate::fixtures::{KINDS, SEED, filled, len_of};
+use crate::mutation::{Edit, Mutation};
+use crate::paging::tests::{memory_pages, next_dot, observed, random_edit};
+use crate::record::Record;
+use crate::tests::entry::{apply, dot, entry, reachable_states};
+use crate::view::ValueKind;
+use kvorum_base::time::Hlc;
+use kvorum_causality::watermark::Watermark;
 
 use super::*;
 
@@ -63,7 +62,7 @@ fn assembly_restores_the_state_under_any_seed_within_its_memory_cap() {
     for kind in KINDS {
         let state = edited(filled(kind, 12_000), kind, 2, &mut Rng::with_seed(1));
         let parts = parts_of(&state);
-        assert!(parts.len() > 100 && parts.iter().all(|part| part.len() < 2 * PART_SIZE));
+        assert!(parts.len() > 100 && parts.iter().all(|part| part.len() < 2 * PART_SIZE.get()));
         for seed in [SEED, HashSeed(1)] {
             let capped = assemble(&parts, seed, MemoryCap::new(memory_pages(), 32 << 10)).unwrap();
             assert!(capped.memory() < state.memory() / 3, "{kind:?}: {}", capped.memory());

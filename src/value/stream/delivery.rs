@@ -21,11 +21,11 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
-use crate::base::time::Dot;
-use crate::causality::context::VersionVector;
-use crate::value::collection::cell::text_of;
-use crate::value::element::OwnedName;
+use crate::collection::cell::text_of;
+use crate::element::OwnedName;
+use kvorum_base::id::Actor;
+use kvorum_base::time::Dot;
+use kvorum_causality::context::VersionVector;
 
 use super::edits::StreamEdits;
 use super::id::StreamId;

@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::base::branch_hint::cold_path;
-use crate::base::id::Actor;
-use crate::causality::context::VersionVector;
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::range_removal::REMOVED_MIN;
-use crate::value::view::ValueKind;
+use crate::element::Element;
+use crate::mutation::{Edit, Mutation};
+use crate::range_removal::REMOVED_MIN;
+use crate::view::ValueKind;
+use kvorum_base::branch_hint::cold_path;
+use kvorum_base::id::Actor;
+use kvorum_causality::context::VersionVector;
 
 use super::id::StreamId;
 use super::record::{
@@ -169,7 +169,7 @@ impl<'v> StreamEdits<'v> {
     }
 
     /// The mutations, in order. A large range is one by itself, so that it can become a
-    /// [range removal](crate::value::range_removal).
+    /// [range removal](crate::range_removal).
     pub fn into_mutations(self) -> [Option<Mutation<'static>>; 2] {
         let StreamEdits { removed, edits, .. } = self;
         if removed.is_empty() {
@@ -177,7 +177,7 @@ impl<'v> StreamEdits<'v> {
         }
         cold_path();
         let mut range = Some(Edit::RemoveRange { index: removed.start, count: removed.len() });
-        let apart = range.take_if(|_| removed.len() >= REMOVED_MIN);
+        let apart = range.take_if(|_| removed.len() >= REMOVED_MIN.get());
         let has_rest = range.is_some() || !edits.is_empty();
         [
             apart.map(|edit| Mutation::edit_one(ValueKind::Stream, edit)),

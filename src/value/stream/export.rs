@@ -1,11 +1,11 @@
 //! A stream as a list of elements that refer to no write, for COPY, RENAME, DUMP and RESTORE.
 
-use crate::base::time::Dot;
-use crate::base::wire::WireWrite;
-use crate::causality::context::VersionVector;
-use crate::rdb::value::{RdbValue, StreamMetadata};
-use crate::value::collection::cell::text_of;
-use crate::value::element::Element;
+use crate::collection::cell::text_of;
+use crate::element::Element;
+use kvorum_base::time::Dot;
+use kvorum_base::wire::WireWrite;
+use kvorum_causality::context::VersionVector;
+use kvorum_rdb::value::{RdbValue, StreamMetadata};
 
 use super::id::StreamId;
 use super::rdb::to_rdb;

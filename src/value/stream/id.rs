@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// The id of a stream entry: a time in milliseconds and a sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -23,7 +23,7 @@ use std::ops::{Range, RangeInclusive};
 
 use smallvec::SmallVec;
 
-use crate::base::time::Dot;
+use kvorum_base::time::Dot;
 
 use super::collection::Collection;
 use super::collection::cell::{for_each_cell_dot, text_of};

@@ -17,9 +17,10 @@
 //! versions are all kept. For the other names, the last writer wins. The first form of an entry's
 //! name is that of a list element, which a leaf stores in a few bytes.
 
-use crate::base::id::Actor;
-use crate::base::time::Dot;
-use crate::value::element::OwnedName;
+use crate::element::OwnedName;
+use kvorum_base::id::Actor;
+use kvorum_base::time::Dot;
+use kvorum_base::unlikely;
 
 use super::id::StreamId;
 
@@ -27,7 +28,7 @@ pub(super) const HEADER: u8 = 0;
 pub(super) const AUTHOR: u8 = 1;
 pub(super) const PROGRESS: u8 = 2;
 pub(super) const CONSUMER: u8 = 3;
-pub(in crate::value) const PENDING: u8 = 4;
+pub(crate) const PENDING: u8 = 4;
 
 /// The least first byte of an entry's name.
 pub(super) const ENTRY: u8 = 128;
@@ -43,7 +44,7 @@ fn has_dot(name: &[u8]) -> bool {
 }
 
 /// The name under which the write `dot` stores an element. Commands give names without dots.
-pub(in crate::value) fn with_dot(name: &[u8], dot: Dot) -> OwnedName {
+pub(crate) fn with_dot(name: &[u8], dot: Dot) -> OwnedName {
     let mut suffix = [0; DOT_SIZE];
     suffix[..8].copy_from_slice(&dot.hlc.0.to_be_bytes());
     suffix[8..].copy_from_slice(&dot.actor.0.to_be_bytes());
@@ -140,7 +141,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::time::Hlc;
+    use kvorum_base::time::Hlc;
 
     fn id() -> impl Strategy<Value = StreamId> {
         let near = |edge: u64| prop_oneof![0..3u64, edge - 2..edge + 3, u64::MAX - 2..];

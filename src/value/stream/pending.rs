@@ -11,11 +11,11 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::base::time::UnixMs;
-use crate::value::collection::Collection;
-use crate::value::collection::cell::text_of;
-use crate::value::collection::leaf::Cell;
-use crate::value::element::OwnedName;
+use crate::collection::Collection;
+use crate::collection::cell::text_of;
+use crate::collection::leaf::Cell;
+use crate::element::OwnedName;
+use kvorum_base::time::UnixMs;
 
 use super::id::StreamId;
 use super::record::{PendingDelivery, StreamRecord};
@@ -40,7 +40,7 @@ impl<'a> PendingQuery<'a> {
 }
 
 /// The owner key of the pending delivery with this name and value.
-pub(in crate::value) fn owner_key(name: &[u8], value: &[u8]) -> OwnedName {
+pub(crate) fn owner_key(name: &[u8], value: &[u8]) -> OwnedName {
     let delivery = PendingDelivery::decode_or_default(value);
     let (group, id) = name.split_at(name.len().saturating_sub(size_of::<u128>()));
     let mut key = OwnedName::with_capacity(name.len() + value.len() + 2 * size_of::<u64>());

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::time::UnixMs;
-use crate::causality::context::VersionVector;
-use crate::rdb::value::{
+use crate::element::Element;
+use kvorum_base::time::UnixMs;
+use kvorum_causality::context::VersionVector;
+use kvorum_rdb::value::{
     EntryId, RdbConsumer, RdbDelivery, RdbGroup, RdbStreamEntry, RdbValue, StreamMetadata,
 };
-use crate::value::element::Element;
 
 use super::id::StreamId;
 use super::name;

@@ -13,10 +13,10 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::causality::context::VersionVector;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_causality::context::VersionVector;
 
 use super::id::StreamId;
 

@@ -3,10 +3,10 @@
 use fastrand::Rng;
 use proptest::prelude::*;
 
-use crate::value::mutation::{Expire, Mutation};
-use crate::value::paging::tests::next_dot;
-use crate::value::record::{decode, encode_write};
-use crate::value::tests::entry::{NOW, dot, entry, set};
+use crate::mutation::{Expire, Mutation};
+use crate::paging::tests::next_dot;
+use crate::record::{decode, encode_write};
+use crate::tests::entry::{NOW, dot, entry, set};
 
 use super::*;
 

@@ -5,37 +5,35 @@ use std::borrow::Cow;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::{Actor, Boot, NodeId};
-use crate::base::limits::KEY_SIZE_MAX;
-use crate::base::rng::SplitMix64;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{WireError, WireWrite};
-use crate::causality::tests::laws::violated_law;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::{Actor, Boot, NodeId};
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::wire::{WireError, WireWrite};
+use kvorum_causality::tests::laws::violated_law;
 
 use super::simulation::{Mutant, Simulation};
-use crate::value::apply::{ApplyError, Delta};
-use crate::value::compressed::{PackedBytes, pack};
-use crate::value::entry::Entry;
-use crate::value::fragment::Fragment;
-use crate::value::mutation::{Amount, Expire, Mutation};
-use crate::value::number::parse_float;
-use crate::value::plain_string::{
+use crate::apply::{ApplyError, Delta};
+use crate::compressed::{PackedBytes, pack};
+use crate::entry::Entry;
+use crate::fragment::Fragment;
+use crate::mutation::{Amount, Expire, Mutation};
+use crate::number::parse_float;
+use crate::plain_string::{
     PLAIN_OVERHEAD, PlainMerge, PlainString, expire_after, merge_plain, write_count_after_set,
 };
-use crate::value::record::{
-    Record, decode, decode_key, encode_delta, encode_full_state, encode_plain,
-};
-use crate::value::view::ValueKind;
+use crate::record::{Record, decode, decode_key, encode_delta, encode_full_state, encode_plain};
+use crate::view::ValueKind;
 
-pub(in crate::value) const NOW: UnixMs = UnixMs(1_000);
+pub(crate) const NOW: UnixMs = UnixMs(1_000);
 const SEED: HashSeed = HashSeed(42);
 
-pub(in crate::value) fn dot(hlc: u64, node: u16) -> Dot {
+pub(crate) fn dot(hlc: u64, node: u16) -> Dot {
     Dot::new(Hlc(hlc), Actor::new(NodeId(node), Boot(0)))
 }
 
-pub(in crate::value) fn set(value: &str) -> Mutation<'_> {
+pub(crate) fn set(value: &str) -> Mutation<'_> {
     Mutation::Put { value: Cow::Borrowed(value.as_bytes()), expire: Expire::Clear }
 }
 
@@ -47,7 +45,7 @@ const fn add(amount: i128) -> Mutation<'static> {
     Mutation::Increment(Amount::Int(amount))
 }
 
-pub(in crate::value) fn apply(entry: &mut Entry, change: &Mutation<'_>, dot: Dot) -> Delta {
+pub(crate) fn apply(entry: &mut Entry, change: &Mutation<'_>, dot: Dot) -> Delta {
     entry.apply(change, dot, NOW).expect("room")
 }
 
@@ -59,7 +57,7 @@ fn fragment(entry: &mut Entry, change: &Mutation<'_>, dot: Dot) -> Fragment {
     }
 }
 
-pub(in crate::value) fn entry(changes: &[(Mutation<'_>, Dot)]) -> Entry {
+pub(crate) fn entry(changes: &[(Mutation<'_>, Dot)]) -> Entry {
     let mut entry = Entry::new();
     for (change, dot) in changes {
         apply(&mut entry, change, *dot);
@@ -67,7 +65,7 @@ pub(in crate::value) fn entry(changes: &[(Mutation<'_>, Dot)]) -> Entry {
     entry
 }
 
-pub(in crate::value) fn merged(a: &Entry, b: &Entry) -> Entry {
+pub(crate) fn merged(a: &Entry, b: &Entry) -> Entry {
     let mut out = a.clone();
     out.merge(b);
     out
@@ -82,7 +80,7 @@ fn visible_string(entry: &Entry) -> Option<String> {
 // ---- laws -------------------------------------------------------------------------------------
 
 /// States that three replicas reach from `seed`.
-pub(in crate::value) fn reachable_states(seed: u64) -> Vec<Entry> {
+pub(crate) fn reachable_states(seed: u64) -> Vec<Entry> {
     let mut simulation = Simulation::new(seed, Mutant::None);
     simulation.run(120).expect("the unmutated simulation passes");
     simulation.reached_states.push(Entry::new());
@@ -664,7 +662,7 @@ fn reencode(bytes: &[u8]) -> Result<Vec<u8>, WireError> {
         Record::Plain(plain) => encode_plain(&mut out, key, plain),
         Record::FullState(entry) => encode_full_state(&mut out, key, entry),
         Record::Delta(fragment) => encode_delta(&mut out, key, fragment),
-        Record::RangeDelta(part) => crate::value::record::encode_range_delta(&mut out, key, part),
+        Record::RangeDelta(part) => crate::record::encode_range_delta(&mut out, key, part),
         // Their own tests cover them.
         Record::Compact(_) | Record::Patch(_) | Record::RangeRemoval(_) => {
             out.extend_from_slice(bytes)

@@ -2,12 +2,12 @@
 //! writes once, and the merged result must match the row. The algebraic laws of the merge are
 //! tested elsewhere.
 
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, Edit, Expire, Mutation};
-use crate::value::view::ValueKind;
+use crate::entry::Entry;
+use crate::mutation::{Amount, Edit, Expire, Mutation};
+use crate::view::ValueKind;
 
 const NOW: UnixMs = UnixMs(1_000_000);
 const LATER: UnixMs = UnixMs(2_000_000);
@@ -297,9 +297,7 @@ fn expired_data_is_not_resurrected() {
         let mut replica = entry.clone();
         let dot = Dot::new(entry.hlc_max().next(after), Actor(1));
         let delta = entry.apply(&touch, dot, after).expect("room");
-        let crate::value::apply::Delta::Fragment(fragment) = delta else {
-            panic!("{touch:?} is small")
-        };
+        let crate::apply::Delta::Fragment(fragment) = delta else { panic!("{touch:?} is small") };
         replica.merge_delta(&fragment);
         assert_eq!(replica, entry, "{touch:?} replicates the removal");
         let shown = describe_at(&entry, after);

@@ -2,15 +2,15 @@
 
 use std::borrow::Cow;
 
-use crate::base::limits::SIBLINGS_MAX;
-use crate::base::time::UnixMs;
-use crate::causality::context::CausalContext;
+use kvorum_base::limits::SIBLINGS_MAX;
+use kvorum_base::time::UnixMs;
+use kvorum_causality::context::CausalContext;
 
 use super::entry::{NOW, apply, dot, entry, merged, reachable_states, set};
-use crate::value::apply::ApplyError;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, ContextWrite, Edit, Expire, Mutation};
-use crate::value::view::{ValueKind, ViewValue};
+use crate::apply::ApplyError;
+use crate::entry::Entry;
+use crate::mutation::{Amount, ContextWrite, Edit, Expire, Mutation};
+use crate::view::{ValueKind, ViewValue};
 
 /// A write by a client that has seen `context`.
 fn context_write(context: &CausalContext, put: Option<(&str, Expire)>) -> Mutation<'static> {

@@ -13,6 +13,16 @@ use crate::support::dev_cluster::DevCluster;
 use crate::support::hosts::{free_ports, program, tool, tool_at};
 
 #[test]
+fn log_and_its_filter_name_modules_below_kvorum() {
+    let dir = TempDir::with_prefix("kvorum-").expect("a directory");
+    let (dev, output) = DevCluster::start("--nodes 2", dir.path(), "off,kvorum::peer=info");
+    let logged: Vec<&String> = output.iter().filter(|line| line.contains("INFO")).collect();
+    assert!(logged.iter().any(|line| line.contains("kvorum::peer::link: link up")), "{output:?}");
+    assert!(logged.iter().all(|line| line.contains("kvorum::peer::")), "{output:?}");
+    dev.terminate();
+}
+
+#[test]
 fn dev_cluster_is_quiet_by_default_and_keeps_its_data_across_restarts() {
     let dir = TempDir::with_prefix("kvorum-").expect("a directory");
     let (dev, output) = DevCluster::start("--nodes 2", dir.path(), "");

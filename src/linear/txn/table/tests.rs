@@ -1,7 +1,7 @@
 //! Tests of one group's table, with parts that come late or twice.
 
 use super::*;
-use crate::base::id::NodeId;
+use kvorum_base::id::NodeId;
 
 const ID: TxnId = TxnId { node: NodeId(2), run: 3, nonce: 4 };
 

@@ -1,7 +1,7 @@
 //! The users in the group's log and snapshots. The simulation has no other way to spread them.
 
 use super::*;
-use crate::meta::users::{StoredUser, UserDocument};
+use crate::users::{StoredUser, UserDocument};
 
 fn users(version: u64, name: &str) -> UserDocument {
     let user = StoredUser { created: version, rules: Vec::new() };

@@ -90,7 +90,7 @@ impl Simulation {
         }
         self.retry(|sim| sim.check_converged())?;
         let voters = &self.nodes[&at].group.as_ref().expect("it runs").members().voters;
-        let wanted = crate::meta::voters::select_voters(self.newest().topology.members(), voters);
+        let wanted = crate::voters::select_voters(self.newest().topology.members(), voters);
         match *voters == wanted {
             true => Ok(()),
             false => {
@@ -102,7 +102,7 @@ impl Simulation {
 
 #[test]
 fn changes_end_while_a_minority_is_dead() {
-    run_seeds("meta::group_tests::voters::changes_end_while_a_minority_is_dead", 60, |seed| {
+    run_seeds("meta::tests::group::voters::changes_end_while_a_minority_is_dead", 60, |seed| {
         let founders = [1, 3, 5][seed as usize % 3];
         let mut sim = Simulation { faults_until: 0, ..Simulation::of(founders, seed, None) };
         sim.grow_with_dead_members(founders)

@@ -4,29 +4,29 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::id::MemberIndex;
-use crate::base::id::{NodeId, VnodeId};
-use crate::command::spec::ExecKind;
-use crate::coordinator::blocked_queue::{UnblockReason, WaiterId};
-use crate::linear::replica::GroupRoute;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::blocked_clients::BlockedAt;
-use crate::node::common::held_output::{LeaderForward, WaitingRequest};
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::{OwnedRequest, Request, RequestOutcome, keys_of, reply_error};
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::node::request::forward::Forwarder;
-use crate::node::request::inflight::error_reply;
-use crate::node::request::router::Router;
-use crate::node::request::{Executor, run_detached};
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::Reply;
-use crate::runtime::task::yield_now;
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::common::blocked_clients::BlockedAt;
+use crate::common::held_output::{LeaderForward, WaitingRequest};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::{OwnedRequest, Request, RequestOutcome, keys_of, reply_error};
+use crate::pubsub::monitor::RequestOrigin;
+use crate::request::forward::Forwarder;
+use crate::request::inflight::error_reply;
+use crate::request::router::Router;
+use crate::request::{Executor, run_detached};
+use kvorum_base::id::MemberIndex;
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_command::spec::ExecKind;
+use kvorum_coordinator::blocked_queue::{UnblockReason, WaiterId};
+use kvorum_linear::replica::GroupRoute;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::yield_now;
 
 use super::LinearGroup;
 use super::gated::LEADER_CHANGED;
 
-pub(in crate::node::request) const CROSS_GROUP: &str =
+pub(in crate::request) const CROSS_GROUP: &str =
     "CROSSSLOT Keys in request belong to different keyspaces, one of level linear";
 const NO_LEADER: &str =
     "CLUSTERDOWN no majority of this keyspace's replicas is reachable, nothing was done";
@@ -37,7 +37,7 @@ const NOT_SERVING: &str =
 
 /// Why no one group can run a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum GroupConflict {
+pub(crate) enum GroupConflict {
     /// Its keys are in several keyspaces.
     Keyspaces,
     /// They are in several shards of one.
@@ -46,7 +46,7 @@ pub(in crate::node) enum GroupConflict {
 
 impl Router {
     /// The group whose keys a request names.
-    pub(in crate::node) fn group_for(
+    pub(crate) fn group_for(
         &self,
         request: &Request<'_>,
     ) -> Result<Option<Arc<LinearGroup>>, GroupConflict> {
@@ -80,12 +80,12 @@ impl Router {
     }
 
     /// Whether a request names a key of level `linear`.
-    pub(crate) fn is_linear(&self, request: &Request<'_>) -> bool {
+    pub fn is_linear(&self, request: &Request<'_>) -> bool {
         self.groups.is_any() && !matches!(self.group_for(request), Ok(None))
     }
 
     /// Runs a request for the keys of a group, or a command over all of them.
-    pub(in crate::node::request) fn execute_in_group(
+    pub(in crate::request) fn execute_in_group(
         &self,
         batch: &mut Batch,
         group: &LinearGroup,
@@ -187,7 +187,7 @@ impl Router {
     }
 
     /// Routes again the requests that are blocked here, since this node's leadership has ended.
-    pub(in crate::node) fn reroute_group_blocked(&self, batch: &mut Batch, group: &LinearGroup) {
+    pub(crate) fn reroute_group_blocked(&self, batch: &mut Batch, group: &LinearGroup) {
         for blocked in group.blocked.take(|_| true) {
             match blocked.reply_to {
                 ReplyTo::Peer { .. } => {
@@ -203,7 +203,7 @@ impl Router {
     }
 
     /// Ends a wait for a group's keys. Its nil says that they were empty, so it is held like a read.
-    pub(in crate::node::request) fn unblock_in_group(
+    pub(in crate::request) fn unblock_in_group(
         &self,
         batch: &mut Batch,
         group: &LinearGroup,
@@ -230,13 +230,7 @@ impl Router {
     }
 
     /// Handles a peer's request to end a blocking command that it has forwarded.
-    pub(in crate::node) fn on_forward_end(
-        &self,
-        batch: &mut Batch,
-        peer: MemberIndex,
-        id: u64,
-        reason: u8,
-    ) {
+    pub(crate) fn on_forward_end(&self, batch: &mut Batch, peer: MemberIndex, id: u64, reason: u8) {
         self.local.blocked.on_forward_end(batch, peer, id, reason);
         for group in self.groups.all() {
             let waiter = group.blocked.table.lock().forwarded.get(&(peer, id)).copied();
@@ -247,7 +241,7 @@ impl Router {
     }
 
     /// Drops the requests that are blocked here for clients of `peer`, whose link has closed.
-    pub(in crate::node) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
+    pub(crate) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
         self.local.blocked.drop_blocked_of_peer(peer);
         self.groups.all().iter().for_each(|group| group.blocked.drop_blocked_of_peer(peer));
     }
@@ -255,7 +249,7 @@ impl Router {
 
 impl Executor {
     /// Dispatches a group's waiting requests, in order, until one must wait longer.
-    pub(in crate::node) async fn dispatch_waiting(&self, batch: &mut Batch, group: &LinearGroup) {
+    pub(crate) async fn dispatch_waiting(&self, batch: &mut Batch, group: &LinearGroup) {
         for pass in 0u64.. {
             if pass > 1 {
                 // A read that cannot be sent comes back at once, and only another task can notice
@@ -295,7 +289,7 @@ impl Executor {
 impl Forwarder {
     /// Gives up the requests at a former leader that is silent, or has not answered in time. Reads
     /// go to the next leader if time is left; writes are uncertain.
-    pub(in crate::node) fn abandon_forwards(
+    pub(crate) fn abandon_forwards(
         &self,
         batch: &mut Batch,
         group: &LinearGroup,

@@ -6,33 +6,33 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::command::spec::ExecKind;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::linear::held::Outcome;
-use crate::node::cluster::Cluster;
-use crate::node::common::batch::{Batch, TakeReplyTo};
-use crate::node::common::held_output::{CommandGate, HeldOutput, HeldReply};
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::{Request, RequestOutcome, VnodeRequest};
-use crate::node::engine::Engine;
-use crate::node::request::Executor;
-use crate::node::request::inflight::error_reply;
-use crate::node::request::local::LocalExecutor;
-use crate::node::request::permit::Permits;
-use crate::node::request::router::Router;
-use crate::node::request::txn::with_single_command_txn;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::Reply;
-use crate::ring::database::txn_table_key;
-use crate::ring::topology::Topology;
-use crate::storage::store::expire::ExpireOutcome;
+use crate::cluster::Cluster;
+use crate::common::batch::{Batch, TakeReplyTo};
+use crate::common::held_output::{CommandGate, HeldOutput, HeldReply};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::{Request, RequestOutcome, VnodeRequest};
+use crate::engine::Engine;
+use crate::request::Executor;
+use crate::request::inflight::error_reply;
+use crate::request::local::LocalExecutor;
+use crate::request::permit::Permits;
+use crate::request::router::Router;
+use crate::request::txn::with_single_command_txn;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::ExecKind;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_linear::held::Outcome;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::txn_table_key;
+use kvorum_ring::topology::Topology;
+use kvorum_storage::store::expire::ExpireOutcome;
 
 use super::slot_locks::SharedTxnTable;
 use super::{GroupScope, LinearGroup};
 
-pub(in crate::node::request) const LEADER_CHANGED: &str =
+pub(in crate::request) const LEADER_CHANGED: &str =
     "TRYAGAIN this keyspace's leader has changed or lost its majority, nothing was done";
 const UNCONFIRMED: &str =
     "UNCERTAIN no majority of the replicas confirmed the write in time, it may have been done";
@@ -45,7 +45,7 @@ const EXPIRY_RETRY_MS: u64 = 1_000;
 
 impl Executor {
     /// Creates the executor of `group` on its `engine`. `cluster` has this node as its only member.
-    pub(in crate::node) fn for_group(
+    pub(crate) fn for_group(
         &self,
         group: &LinearGroup,
         engine: &Arc<Engine>,
@@ -79,7 +79,7 @@ impl Executor {
 
 impl LocalExecutor {
     /// Takes the keyspaces of a group's executor from the node's `topology`, if that is newer.
-    pub(in crate::node) fn follow_topology(&self, topology: &Topology) {
+    pub(crate) fn follow_topology(&self, topology: &Topology) {
         let _one = self.scope.as_ref().map(|scope| scope.topology_lock.lock());
         if self.cluster.topology().epoch() < topology.epoch() {
             self.cluster.apply_topology(topology.restricted_to(self.cluster.id()));
@@ -87,19 +87,19 @@ impl LocalExecutor {
     }
 
     /// The vnodes that a transaction may lock.
-    pub(in crate::node::request) fn own_vnodes(&self) -> Range<u16> {
+    pub(in crate::request) fn own_vnodes(&self) -> Range<u16> {
         self.scope
             .as_ref()
             .map_or(0..self.cluster.routes.main_vnodes(), |scope| scope.spec.vnodes.clone())
     }
 
     /// Whether requests wait for a cold value or a long script.
-    pub(in crate::node) fn has_parked_requests(&self) -> bool {
+    pub(crate) fn has_parked_requests(&self) -> bool {
         !self.parked.is_idle()
     }
 
     /// Whether a key may expire within this time.
-    pub(in crate::node) fn has_expiry_within(&self, ms: u64) -> bool {
+    pub(crate) fn has_expiry_within(&self, ms: u64) -> bool {
         let store = &self.engine.store;
         let until = UnixMs(store.clamp_now(UnixMs(0)).0 + ms);
         self.own_vnodes().any(|vnode| store.has_expiry_due(VnodeId(vnode), until))
@@ -107,7 +107,7 @@ impl LocalExecutor {
 
     /// As follower, drops from the expiry index some keys of `vnodes` that the leader has deleted by
     /// `now`. Returns whether there were any.
-    pub(in crate::node) fn expire_as_follower(&self, now: UnixMs, vnodes: &mut Range<u16>) -> bool {
+    pub(crate) fn expire_as_follower(&self, now: UnixMs, vnodes: &mut Range<u16>) -> bool {
         let (store, later) = (&self.engine.store, UnixMs(now.0 + EXPIRY_RETRY_MS));
         let Some(due) = vnodes.find(|&it| store.has_expiry_due(VnodeId(it), now)) else {
             return false;
@@ -124,7 +124,7 @@ impl LocalExecutor {
 impl Router {
     /// Runs `act` at the group's time, and holds the replies and events that it produces. `None` if
     /// the gate is closed and nothing was done.
-    pub(in crate::node::request) fn run_gated<T>(
+    pub(in crate::request) fn run_gated<T>(
         &self,
         batch: &mut Batch,
         may_write: bool,
@@ -222,12 +222,7 @@ impl Router {
     }
 
     /// Sends a batch's held output, or errors in its place.
-    pub(in crate::node) fn release_held(
-        &self,
-        batch: &mut Batch,
-        output: HeldOutput,
-        outcome: Outcome,
-    ) {
+    pub(crate) fn release_held(&self, batch: &mut Batch, output: HeldOutput, outcome: Outcome) {
         if outcome == Outcome::Confirmed {
             batch.events.messages.extend(output.events);
         }
@@ -250,14 +245,14 @@ impl Router {
     }
 
     /// Evicts for full peers, if this replica serves.
-    pub(in crate::node) fn evict_as_leader(&self, batch: &mut Batch, cluster: &Cluster) {
+    pub(crate) fn evict_as_leader(&self, batch: &mut Batch, cluster: &Cluster) {
         if let Some(excess) = self.coordinator.poll_peer_excess(cluster) {
             self.run_gated(batch, true, |batch| self.coordinator.evict_for_peers(batch, &excess));
         }
     }
 
     /// Evicts one step of the store's backlog, if this replica serves. Returns whether it did.
-    pub(in crate::node) fn evict_backlog_as_leader(&self, batch: &mut Batch) -> bool {
+    pub(crate) fn evict_backlog_as_leader(&self, batch: &mut Batch) -> bool {
         self.engine.store.has_eviction_backlog()
             && self.run_gated(batch, true, |batch| self.coordinator.evict_backlog(batch))
                 == Some(true)
@@ -265,7 +260,7 @@ impl Router {
 
     /// Deletes some expired keys of `vnodes`, by ordinary entries. Returns whether more are due, or
     /// `None` if this replica does not serve.
-    pub(in crate::node) fn expire_as_leader(
+    pub(crate) fn expire_as_leader(
         &self,
         batch: &mut Batch,
         vnodes: &mut Range<u16>,

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use crate::base::id::VnodeId;
-use crate::node::common::batch::ReplyTo;
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::node::request::Executor;
-use crate::peer::message::FwdStatus;
-use crate::runtime::task::spawn_blocking;
-use crate::storage::store::point_in_time::PointInTime;
+use crate::common::batch::ReplyTo;
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::script_cache::{PeerLookup, PeerReplies};
+use crate::request::Executor;
+use kvorum_base::id::VnodeId;
+use kvorum_peer::message::FwdStatus;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_storage::store::point_in_time::PointInTime;
 
 use super::LinearGroup;
 
@@ -18,7 +18,7 @@ const CONFIRMED: &[u8] = b"+OK\r\n";
 
 impl Executor {
     /// `None` unless this node leads the group throughout. `vnodes` are in ascending order.
-    pub(in crate::node) async fn read_group_instant(
+    pub(crate) async fn read_group_instant(
         self: &Arc<Self>,
         group: &LinearGroup,
         vnodes: Vec<VnodeId>,

@@ -20,13 +20,13 @@ pub(super) mod slot_locks;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::base::id::VnodeId;
-use crate::base::limits::VNODES_MAX;
-use crate::linear::replica::GroupRoute;
-use crate::node::common::blocked_clients::BlockedClients;
-use crate::node::common::held_output::{CommandGate, GroupClock, HeldInbox, WaitingQueue};
-use crate::ring::topology::groups::{GroupId, GroupSpec};
-use crate::runtime::lock::{Mutex, RwLock};
+use crate::common::blocked_clients::BlockedClients;
+use crate::common::held_output::{CommandGate, GroupClock, HeldInbox, WaitingQueue};
+use kvorum_base::id::VnodeId;
+use kvorum_base::limits::VNODES_MAX;
+use kvorum_linear::replica::GroupRoute;
+use kvorum_ring::topology::groups::{GroupId, GroupSpec};
+use kvorum_runtime::lock::{Mutex, RwLock};
 
 use super::Executor;
 use super::shard::HomeCache;
@@ -34,26 +34,27 @@ use super::shard::HomeCache;
 use slot_locks::{LockWaiters, SharedTxnTable};
 
 /// The request side of one group on this node, whether or not the node is a replica.
-pub(crate) struct LinearGroup {
-    pub(crate) spec: GroupSpec,
-    pub(in crate::node) inbox: Arc<HeldInbox>,
-    pub(in crate::node) queue: Arc<WaitingQueue>,
+pub struct LinearGroup {
+    /// The group's definition.
+    pub spec: GroupSpec,
+    pub(crate) inbox: Arc<HeldInbox>,
+    pub(crate) queue: Arc<WaitingQueue>,
     /// The requests blocked on its keys. The table outlives a reload of the store.
-    pub(in crate::node) blocked: Arc<BlockedClients>,
+    pub(crate) blocked: Arc<BlockedClients>,
     /// Whether it has no leader although a majority of its voters is reachable.
-    pub(in crate::node) is_stalled: AtomicBool,
+    pub(crate) is_stalled: AtomicBool,
     /// Whether its driver has had nothing to do for a while.
-    pub(in crate::node) is_idle: AtomicBool,
-    pub(in crate::node) lock_waiters: Arc<LockWaiters>,
+    pub(crate) is_idle: AtomicBool,
+    pub(crate) lock_waiters: Arc<LockWaiters>,
     /// What this node knows of it as the home of requests across groups.
-    pub(in crate::node) as_home: HomeCache,
+    pub(crate) as_home: HomeCache,
     /// Where requests go, and the executor of the loaded store, if there is one.
     state: RwLock<(GroupRoute, Option<Arc<Executor>>)>,
 }
 
 impl LinearGroup {
     /// Creates a group whose requests wait.
-    pub(in crate::node) fn new(spec: GroupSpec, clock: GroupClock) -> LinearGroup {
+    pub(crate) fn new(spec: GroupSpec, clock: GroupClock) -> LinearGroup {
         let (batches, wake) = Default::default();
         let queue = Arc::<WaitingQueue>::default();
         LinearGroup {
@@ -70,50 +71,50 @@ impl LinearGroup {
     }
 
     /// Where its requests go now.
-    pub(crate) fn route(&self) -> GroupRoute {
+    pub fn route(&self) -> GroupRoute {
         self.state.read().0
     }
 
-    pub(in crate::node) fn set_route(&self, route: GroupRoute) {
+    pub(crate) fn set_route(&self, route: GroupRoute) {
         self.state.write().0 = route;
         self.queue.wake.notify_one();
     }
 
     /// The executor of the loaded store, on any replica.
-    pub(crate) fn executor(&self) -> Option<Arc<Executor>> {
+    pub fn executor(&self) -> Option<Arc<Executor>> {
         self.state.read().1.clone()
     }
 
     /// That executor, if this node is the leader and no request waits.
-    pub(in crate::node) fn serving_executor(&self) -> Option<Arc<Executor>> {
+    pub(crate) fn serving_executor(&self) -> Option<Arc<Executor>> {
         match &*self.state.read() {
             (GroupRoute::Serve, executor) if !self.queue.is_active() => executor.clone(),
             _ => None,
         }
     }
 
-    pub(in crate::node) fn set_executor(&self, executor: Option<Arc<Executor>>) {
+    pub(crate) fn set_executor(&self, executor: Option<Arc<Executor>>) {
         self.state.write().1 = executor;
     }
 }
 
 /// What distinguishes the executor of a group from that of the node.
-pub(in crate::node) struct GroupScope {
-    pub(in crate::node) spec: GroupSpec,
-    pub(in crate::node) gate: Arc<CommandGate>,
+pub(crate) struct GroupScope {
+    pub(crate) spec: GroupSpec,
+    pub(crate) gate: Arc<CommandGate>,
     topology_lock: Mutex<()>,
     /// Set if the group is a shard.
     txns: Option<Arc<SharedTxnTable>>,
 }
 
 impl GroupScope {
-    pub(in crate::node::request) fn is_shard(&self) -> bool {
+    pub(in crate::request) fn is_shard(&self) -> bool {
         self.txns.is_some()
     }
 }
 
 /// The groups of the cluster.
-pub(crate) struct LinearGroups {
+pub struct LinearGroups {
     all: RwLock<Vec<Arc<LinearGroup>>>,
     is_any: AtomicBool,
     has_shards: AtomicBool,
@@ -132,18 +133,18 @@ impl Default for LinearGroups {
 impl LinearGroups {
     /// Whether there is a group.
     #[inline]
-    pub(crate) fn is_any(&self) -> bool {
+    pub fn is_any(&self) -> bool {
         self.is_any.load(Ordering::Acquire)
     }
 
     /// Whether a keyspace has several groups.
-    pub(crate) fn has_shards(&self) -> bool {
+    pub fn has_shards(&self) -> bool {
         self.has_shards.load(Ordering::Acquire)
     }
 
     /// Whether `vnode` belongs to a group.
     #[inline]
-    pub(crate) fn contains(&self, vnode: VnodeId) -> bool {
+    pub fn contains(&self, vnode: VnodeId) -> bool {
         let word = self.vnodes.get(vnode.index() / 64);
         word.is_some_and(|word| word.load(Ordering::Acquire) >> (vnode.0 % 64) & 1 != 0)
     }
@@ -155,11 +156,11 @@ impl LinearGroups {
 
     /// The executor of the default keyspace, if that is one group which this node serves without
     /// delay.
-    pub(in crate::node) fn serving_leader(&self) -> Option<Arc<Executor>> {
+    pub(crate) fn serving_leader(&self) -> Option<Arc<Executor>> {
         self.of_vnode(VnodeId(0)).filter(|group| group.spec.shard.is_none())?.serving_executor()
     }
 
-    pub(in crate::node) fn by_id(&self, id: GroupId) -> Option<Arc<LinearGroup>> {
+    pub(crate) fn by_id(&self, id: GroupId) -> Option<Arc<LinearGroup>> {
         self.find(|spec| spec.id == id)
     }
 
@@ -168,12 +169,12 @@ impl LinearGroups {
     }
 
     /// All groups, by their numbers.
-    pub(crate) fn all(&self) -> Vec<Arc<LinearGroup>> {
+    pub fn all(&self) -> Vec<Arc<LinearGroup>> {
         if self.is_any() { self.all.read().clone() } else { Vec::new() }
     }
 
     /// Replaces the groups. Call it before any request is routed to a new group's ring.
-    pub(in crate::node) fn set(&self, groups: Vec<Arc<LinearGroup>>) {
+    pub(crate) fn set(&self, groups: Vec<Arc<LinearGroup>>) {
         let mut all = self.all.write();
         let mut words = [0; VNODES_MAX as usize / 64];
         for vnode in groups.iter().flat_map(|group| group.spec.vnodes.clone()) {
@@ -186,7 +187,7 @@ impl LinearGroups {
     }
 
     /// Why this node cannot serve the default keyspace, if that is at level `linear`.
-    pub(in crate::node) fn unready_reason(&self) -> Option<String> {
+    pub(crate) fn unready_reason(&self) -> Option<String> {
         let is_ready = self
             .all()
             .iter()

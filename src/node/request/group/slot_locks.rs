@@ -1,4 +1,4 @@
-//! The slots of a shard that [requests across groups](crate::linear::txn) have locked, and the
+//! The slots of a shard that [requests across groups](kvorum_linear::txn) have locked, and the
 //! requests that wait for them.
 //!
 //! ```text
@@ -6,7 +6,7 @@
 //!                 └ no ─► vnode lock ─► locked meanwhile? ─ yes ─► parked, and tried again
 //! ```
 //!
-//! A [parked](crate::node::request::parked) request waits where it is, because it must stay ahead
+//! A [parked](crate::request::parked) request waits where it is, because it must stay ahead
 //! of those parked behind it.
 //!
 //! Invariants:
@@ -20,42 +20,42 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use tracing::error;
-
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
-use crate::command::spec::ExecKind;
-use crate::command::spec::handler::FanOutCommand;
-use crate::command::table::lookup_spec;
-use crate::command::txn::{TxnRequest, TxnStep, specs};
-use crate::linear::txn::TxnRule;
-use crate::linear::txn::slots::{SlotCounts, SlotSet};
-use crate::linear::txn::table::{TxnCounts, TxnTable, is_lock_field};
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::held_output::{WaitingQueue, WaitingRequest};
-use crate::node::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of};
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::node::request::inflight::error_reply;
-use crate::node::request::local::LocalExecutor;
-use crate::node::request::router::Router;
-use crate::node::request::run_detached;
-use crate::peer::message::FwdStatus;
-use crate::raft::log::Term;
-use crate::ring::database::{StoredKey, is_txn_table_key};
-use crate::ring::slot::slot_of;
-use crate::runtime::lock::Mutex;
-use crate::value::view::{KeyReader, ValueKind};
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::held_output::{WaitingQueue, WaitingRequest};
+use crate::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of};
+use crate::pubsub::monitor::RequestOrigin;
+use crate::request::inflight::error_reply;
+use crate::request::local::LocalExecutor;
+use crate::request::router::Router;
+use crate::request::run_detached;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::handler::FanOutCommand;
+use kvorum_command::table::lookup_spec;
+use kvorum_command::txn::{TxnRequest, TxnStep, specs};
+use kvorum_linear::txn::TxnRule;
+use kvorum_linear::txn::slots::{SlotCounts, SlotSet};
+use kvorum_linear::txn::table::{TxnCounts, TxnTable, is_lock_field};
+use kvorum_peer::message::FwdStatus;
+use kvorum_raft::log::Term;
+use kvorum_ring::database::{StoredKey, is_txn_table_key};
+use kvorum_ring::slot::slot_of;
+use kvorum_runtime::error;
+use kvorum_runtime::lock::Mutex;
+use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::LinearGroup;
 use super::gated::LEADER_CHANGED;
 
-pub(in crate::node::request) const SLOT_LOCKED: &str =
+pub(in crate::request) const SLOT_LOCKED: &str =
     "TRYAGAIN a key is locked by a request across shards that is not finished, nothing was done";
 
 /// The [`TxnTable`] of one loaded store.
-pub(in crate::node) struct SharedTxnTable {
+pub(crate) struct SharedTxnTable {
     /// The key under which it is stored.
-    pub(in crate::node::request) key: StoredKey,
+    pub(in crate::request) key: StoredKey,
     table: Mutex<TxnTable>,
     has_locks: AtomicBool,
     /// The term for which it was read from the store. A follower does not keep it up to date.
@@ -69,11 +69,11 @@ impl SharedTxnTable {
         SharedTxnTable { key, table, has_locks, term, waiters }
     }
 
-    pub(in crate::node) fn counts(&self) -> TxnCounts {
+    pub(crate) fn counts(&self) -> TxnCounts {
         self.table.lock().counts()
     }
 
-    pub(in crate::node::request) fn update<T>(&self, act: impl FnOnce(&mut TxnTable) -> T) -> T {
+    pub(in crate::request) fn update<T>(&self, act: impl FnOnce(&mut TxnTable) -> T) -> T {
         let mut table = self.table.lock();
         let done = act(&mut table);
         self.has_locks.store(table.has_locks(), Ordering::SeqCst);
@@ -81,13 +81,13 @@ impl SharedTxnTable {
     }
 
     /// Has the waiting requests looked at, because a lock may be gone.
-    pub(in crate::node::request) fn wake_waiters(&self) {
+    pub(in crate::request) fn wake_waiters(&self) {
         if self.waiters.any() {
             self.waiters.queue.wake.notify_one();
         }
     }
 
-    pub(in crate::node::request) fn has_lock_on_all(&self) -> bool {
+    pub(in crate::request) fn has_lock_on_all(&self) -> bool {
         self.table.lock().has_lock_on_all()
     }
 
@@ -108,7 +108,7 @@ struct LockWaiter {
 }
 
 /// The requests that wait for locked slots of a group. They outlive a reload of its store.
-pub(in crate::node) struct LockWaiters {
+pub(crate) struct LockWaiters {
     count: AtomicUsize,
     /// In order of arrival. A request's slots stay counted until it has run.
     state: Mutex<(VecDeque<LockWaiter>, SlotCounts)>,
@@ -120,23 +120,23 @@ impl LockWaiters {
         LockWaiters { count: AtomicUsize::new(0), state: Mutex::default(), queue }
     }
 
-    pub(in crate::node) fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.count.load(Ordering::SeqCst) > 0
     }
 }
 
 /// Whether a request is a part that already holds its locks.
-pub(in crate::node::request) fn holds_locks(request: &Request<'_>) -> bool {
+pub(in crate::request) fn holds_locks(request: &Request<'_>) -> bool {
     std::ptr::eq(request.spec, &specs::PART_HELD)
 }
 
 /// Whether a request that wants `slots` would lock some, and so may hold locks in other groups.
-pub(in crate::node::request) fn locks_some_slots(request: &Request<'_>, slots: &SlotSet) -> bool {
+pub(in crate::request) fn locks_some_slots(request: &Request<'_>, slots: &SlotSet) -> bool {
     !holds_locks(request) && keys_of(request).any(is_txn_table_key) && *slots != SlotSet::All
 }
 
 /// The slots that a request needs for itself.
-pub(in crate::node::request) fn wanted_slots(request: &Request<'_>) -> SlotSet {
+pub(in crate::request) fn wanted_slots(request: &Request<'_>) -> SlotSet {
     let mut keys = keys_of(request).filter(|key| !is_txn_table_key(key)).peekable();
     let is_flush = |step: &TxnStep<'_>| {
         let TxnStep::Command(args) = step else { return false };
@@ -156,13 +156,13 @@ pub(in crate::node::request) fn wanted_slots(request: &Request<'_>) -> SlotSet {
 impl LocalExecutor {
     /// The table of the requests across groups, if the store is a shard's.
     #[inline]
-    pub(in crate::node) fn txns(&self) -> Option<&Arc<SharedTxnTable>> {
+    pub(crate) fn txns(&self) -> Option<&Arc<SharedTxnTable>> {
         self.scope.as_ref()?.txns.as_ref()
     }
 
     /// `Err` without any keys if one of the slots is locked. Call under the vnodes' locks.
     #[inline]
-    pub(in crate::node::request) fn require_unlocked(
+    pub(in crate::request) fn require_unlocked(
         &self,
         slots: impl FnOnce() -> SlotSet,
     ) -> Result<(), ColdKeys> {
@@ -173,13 +173,13 @@ impl LocalExecutor {
     }
 
     /// Whether `key` must neither expire nor be evicted now. Call under its vnode's lock.
-    pub(in crate::node::request) fn is_key_locked(&self, key: &[u8]) -> bool {
+    pub(in crate::request) fn is_key_locked(&self, key: &[u8]) -> bool {
         self.require_unlocked(|| SlotSet::Some([slot_of(key)].into_iter().collect())).is_err()
     }
 
     /// Whether one of the slots is locked, or an earlier request waits for it.
     #[inline]
-    pub(in crate::node::request) fn is_contended(&self, slots: impl Fn() -> SlotSet) -> bool {
+    pub(in crate::request) fn is_contended(&self, slots: impl Fn() -> SlotSet) -> bool {
         unlikely!(self.txns().is_some_and(|txns| {
             txns.is_locked(&slots)
                 || txns.waiters.any() && txns.waiters.state.lock().1.overlaps(&slots())
@@ -203,7 +203,7 @@ impl LocalExecutor {
 
     /// Reads the table at the first command of a term. Returns whether commands may run.
     #[inline]
-    pub(in crate::node::request) fn load_txns(&self, term: Term) -> bool {
+    pub(in crate::request) fn load_txns(&self, term: Term) -> bool {
         let is_current = |txns: &SharedTxnTable| txns.term.load(Ordering::Acquire) == term.0;
         let Some(txns) = self.txns().filter(|txns| !is_current(txns)) else { return true };
         let loaded = self.read_txn_fields(&txns.key, |fields| {
@@ -223,7 +223,7 @@ impl LocalExecutor {
     }
 
     /// The names of the locks in this replica's store, whether or not it leads.
-    pub(in crate::node) fn stored_locks(&self) -> Result<Vec<Vec<u8>>, String> {
+    pub(crate) fn stored_locks(&self) -> Result<Vec<Vec<u8>>, String> {
         let Some(txns) = self.txns() else { return Ok(Vec::new()) };
         self.read_txn_fields(&txns.key, |fields| {
             Ok(fields.into_iter().map(|(field, _)| field).filter(|it| is_lock_field(it)).collect())
@@ -234,7 +234,7 @@ impl LocalExecutor {
 impl Router {
     /// Queues a request whose slots are [contended](LocalExecutor::is_contended).
     #[cold]
-    pub(in crate::node::request) fn wait_for_locks(
+    pub(in crate::request) fn wait_for_locks(
         &self,
         batch: &mut Batch,
         VnodeRequest { request, vnode }: VnodeRequest<'_, '_>,
@@ -257,7 +257,7 @@ impl Router {
 
     /// Runs the requests of `group` whose slots have become free, and fails those that are late. If
     /// this node does not serve it any more, they go back to the front of its queue.
-    pub(in crate::node) fn serve_lock_waiters(&self, batch: &mut Batch, group: &LinearGroup) {
+    pub(crate) fn serve_lock_waiters(&self, batch: &mut Batch, group: &LinearGroup) {
         let (waiters, executor) = (&group.lock_waiters, group.executor());
         let all = std::mem::take(&mut waiters.state.lock().0);
         let (mut kept, mut earlier) = (VecDeque::new(), SlotCounts::default());

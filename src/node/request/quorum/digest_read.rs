@@ -16,28 +16,28 @@ use std::collections::hash_map::Entry;
 
 use smallvec::smallvec;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::causality::summary::ObservedEntry;
-use crate::command::spec::ExecKind;
-use crate::coordinator::operation::{self, Effect};
-use crate::coordinator::quorum::{EffectiveQuorum, QuorumOverride};
-use crate::coordinator::sloppy_quorum::QuorumPlan;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::slab::SlabKey;
-use crate::node::common::{ColdKeys, OwnedRequest, RequestOutcome, VnodeRequest};
-use crate::node::replication::pending_rpc::{PendingRpc, QuorumRpc};
-use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
-use crate::resp::reply::Reply;
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::slab::SlabKey;
+use crate::common::{ColdKeys, OwnedRequest, RequestOutcome, VnodeRequest};
+use crate::replication::pending_rpc::{PendingRpc, QuorumRpc};
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_causality::summary::ObservedEntry;
+use kvorum_command::spec::ExecKind;
+use kvorum_coordinator::operation::{self, Effect};
+use kvorum_coordinator::quorum::{EffectiveQuorum, QuorumOverride};
+use kvorum_coordinator::sloppy_quorum::QuorumPlan;
+use kvorum_peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
+use kvorum_resp::reply::Reply;
 
 use super::key_order::{KeyQueueId, QueuePosition};
 use super::{OperationRequest, OperationSlot, QuorumCoordinator, QuorumTask};
-use crate::node::request::invoke::AbsentKeys;
+use crate::request::invoke::AbsentKeys;
 
 /// A read that waits for one replica to confirm its digest.
 #[derive(Debug)]
-pub(in crate::node) struct DigestRead {
+pub(crate) struct DigestRead {
     /// The replica that was asked, and when.
     peer: MemberIndex,
     since: MonotonicMs,
@@ -57,18 +57,18 @@ pub(in crate::node) struct DigestRead {
 }
 
 impl DigestRead {
-    pub(in crate::node::request) fn peer(&self) -> MemberIndex {
+    pub(in crate::request) fn peer(&self) -> MemberIndex {
         self.peer
     }
 
-    pub(in crate::node::request) fn is_late(&self, now: MonotonicMs) -> bool {
+    pub(in crate::request) fn is_late(&self, now: MonotonicMs) -> bool {
         self.deadline <= now
     }
 }
 
 impl QuorumCoordinator {
     /// The replica to ask, if the request can be a digest read.
-    pub(in crate::node::request) fn digest_read_peer(
+    pub(in crate::request) fn digest_read_peer(
         &self,
         task: VnodeRequest<'_, '_>,
         plan: &QuorumPlan,
@@ -84,7 +84,7 @@ impl QuorumCoordinator {
 
     /// Starts a digest read, or hands `reply_to` back if the request needs a full operation. The
     /// outer `Err` lists the cold keys that it needs; nothing was done.
-    pub(in crate::node::request) fn begin_digest_read(
+    pub(in crate::request) fn begin_digest_read(
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
@@ -138,7 +138,7 @@ impl QuorumCoordinator {
     }
 
     /// Handles the reply to a digest read's check, also if the read has been upgraded since.
-    pub(in crate::node::request) fn on_digest_read_reply(
+    pub(in crate::request) fn on_digest_read_reply(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
@@ -162,7 +162,7 @@ impl QuorumCoordinator {
     }
 
     /// Upgrades a digest read to a full operation.
-    pub(in crate::node::request) fn upgrade_digest_read(
+    pub(in crate::request) fn upgrade_digest_read(
         &self,
         slab_key: SlabKey,
         read: DigestRead,

@@ -1,5 +1,5 @@
 //! Group prechecks: one quorum round for pipelined writes, which may then form a
-//! [run](crate::node::request::run).
+//! [run](crate::request::run).
 //!
 //! ```text
 //!  SET a │ SET b │ SET c ─► all digests to one replica ─► all "same" ─► one run
@@ -15,14 +15,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::node::common::slab::{Slab, SlabKey};
-use crate::node::request::router::Router;
-use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
-use crate::runtime::lock::MutexGuard;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::common::slab::{Slab, SlabKey};
+use crate::request::router::Router;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
+use kvorum_runtime::lock::MutexGuard;
 
 use super::{OperationSlot, QuorumCoordinator};
 
@@ -45,7 +45,7 @@ impl PrecheckResult {
 
 /// A precheck that waits for one replica.
 #[derive(Debug)]
-pub(in crate::node) struct GroupPrecheck {
+pub(crate) struct GroupPrecheck {
     peer: MemberIndex,
     since: MonotonicMs,
     outstanding: usize,

@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::base::time::MonotonicMs;
-use crate::coordinator::hedge_delay::HedgeDelay;
-use crate::node::common::batch::{Batch, HedgeSamples};
-use crate::node::common::slab::SlabKey;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::timeout;
+use crate::common::batch::{Batch, HedgeSamples};
+use crate::common::slab::SlabKey;
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::hedge_delay::HedgeDelay;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::timeout;
 
-use crate::node::request::Executor;
+use crate::request::Executor;
 
 /// The hedge delay is at most the request timeout divided by this.
 const MAX_DELAY_DIVISOR: u32 = 4;
@@ -32,7 +32,7 @@ const POLL_INTERVAL_MS: u64 = 2;
 
 /// The hedge timers of quorum operations and forwarded reads.
 #[derive(Debug)]
-pub(in crate::node) struct HedgeTimers {
+pub(crate) struct HedgeTimers {
     operations: Mutex<HedgeQueue>,
     /// Reads forwarded to another coordinator ([`super::read_failover`]).
     forwards: Mutex<HedgeQueue>,
@@ -72,7 +72,7 @@ impl HedgeQueue {
 }
 
 impl HedgeTimers {
-    pub(in crate::node) fn new(request_timeout_ms: u32) -> HedgeTimers {
+    pub(crate) fn new(request_timeout_ms: u32) -> HedgeTimers {
         let new_queue = || {
             let delay = HedgeDelay::new(u64::from(request_timeout_ms / MAX_DELAY_DIVISOR));
             Mutex::new(HedgeQueue { delay, queue: VecDeque::new() })
@@ -81,7 +81,7 @@ impl HedgeTimers {
     }
 
     /// Starts the timers for the requests of a batch that is being sent.
-    pub(in crate::node::request) fn track(&self, batch: &mut Batch) {
+    pub(in crate::request) fn track(&self, batch: &mut Batch) {
         let now = batch.monotonic;
         for (queue, samples) in
             [(&self.operations, &mut batch.operations), (&self.forwards, &mut batch.forwards)]
@@ -100,7 +100,7 @@ impl HedgeTimers {
 }
 
 impl Executor {
-    pub(in crate::node) async fn hedge_loop(self: &Arc<Executor>) {
+    pub(crate) async fn hedge_loop(self: &Arc<Executor>) {
         let mut batch = self.batch();
         loop {
             let notified = self.coordinator.hedge.wake.notified();

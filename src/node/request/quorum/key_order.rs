@@ -15,26 +15,26 @@
 
 use std::collections::VecDeque;
 
-use crate::base::hash::{Digest, PrehashedMap};
-use crate::base::id::MemberIndex;
-use crate::node::common::batch::{Batch, ReadyOperation, ReplyTo};
-use crate::node::common::slab::SlabKey;
-use crate::runtime::lock::Mutex;
+use crate::common::batch::{Batch, ReadyOperation, ReplyTo};
+use crate::common::slab::SlabKey;
+use kvorum_base::hash::{Digest, PrehashedMap};
+use kvorum_base::id::MemberIndex;
+use kvorum_runtime::lock::Mutex;
 
 use super::{QuorumCoordinator, QuorumTask};
 
 /// Identifies a queue by a hash. A collision only serializes two queues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node::request) struct KeyQueueId(pub(in crate::node::request) u64);
+pub(in crate::request) struct KeyQueueId(pub(in crate::request) u64);
 
 /// The last operation of each queue.
 #[derive(Debug, Default)]
-pub(in crate::node) struct KeyQueues(pub(in crate::node::request) Mutex<PrehashedMap<SlabKey>>);
+pub(crate) struct KeyQueues(pub(in crate::request) Mutex<PrehashedMap<SlabKey>>);
 
 impl KeyQueueId {
     /// `origin` is the peer that forwarded the request, or `None` for a local client. `key` is the
     /// key's hash.
-    pub(in crate::node::request) fn new(
+    pub(in crate::request) fn new(
         origin: Option<MemberIndex>,
         writes: bool,
         key: u64,
@@ -46,24 +46,20 @@ impl KeyQueueId {
 
 /// An operation's position in its queue.
 #[derive(Debug, Default)]
-pub(in crate::node) struct QueuePosition {
-    pub(in crate::node::request) queue: Option<KeyQueueId>,
-    pub(in crate::node) is_waiting: bool,
+pub(crate) struct QueuePosition {
+    pub(in crate::request) queue: Option<KeyQueueId>,
+    pub(crate) is_waiting: bool,
     /// It has run, replied or failed, so the next one may proceed unless this one is still waiting.
     is_finished: bool,
     has_released_next: bool,
     /// Whether it has read its keys again since it started.
-    pub(in crate::node::request) has_reread: bool,
-    pub(in crate::node) next: Option<SlabKey>,
+    pub(in crate::request) has_reread: bool,
+    pub(crate) next: Option<SlabKey>,
 }
 
 impl QueuePosition {
     /// The tail of a queue. It waits until it is known whether there is a predecessor.
-    pub(in crate::node::request) fn at_end(
-        reply_to: &ReplyTo,
-        writes: bool,
-        key: u64,
-    ) -> QueuePosition {
+    pub(in crate::request) fn at_end(reply_to: &ReplyTo, writes: bool, key: u64) -> QueuePosition {
         QueuePosition {
             queue: Some(KeyQueueId::new(reply_to.peer(), writes, key)),
             is_waiting: true,
@@ -72,14 +68,14 @@ impl QueuePosition {
     }
 
     /// The only position in a queue.
-    pub(in crate::node::request) fn alone(line: KeyQueueId) -> QueuePosition {
+    pub(in crate::request) fn alone(line: KeyQueueId) -> QueuePosition {
         QueuePosition { queue: Some(line), ..QueuePosition::default() }
     }
 }
 
 impl KeyQueues {
     /// Marks an operation as far enough along for its successor to proceed.
-    pub(in crate::node::request) fn finish_turn(
+    pub(in crate::request) fn finish_turn(
         &self,
         batch: &mut Batch,
         slab_key: SlabKey,
@@ -117,7 +113,7 @@ impl KeyQueues {
     }
 
     /// Removes the queue if `slab_key` is its last operation.
-    pub(in crate::node::request) fn leave_queue(&self, slab_key: SlabKey, line: KeyQueueId) {
+    pub(in crate::request) fn leave_queue(&self, slab_key: SlabKey, line: KeyQueueId) {
         let mut queues = self.0.lock();
         if queues.get(&line.0) == Some(&slab_key) {
             queues.remove(&line.0);
@@ -128,7 +124,7 @@ impl KeyQueues {
 impl QuorumCoordinator {
     /// Appends a new operation, not yet visible to other tasks, to its queue. Returns `false` if it
     /// has no predecessor.
-    pub(in crate::node::request) fn enqueue_operation(
+    pub(in crate::request) fn enqueue_operation(
         &self,
         slab_key: SlabKey,
         line: Option<KeyQueueId>,
@@ -146,7 +142,7 @@ impl QuorumCoordinator {
 
     /// Resumes the operations whose turn has come. Call after anything that may finish an
     /// operation's turn.
-    pub(in crate::node::request) fn run_ready_operations(&self, batch: &mut Batch) {
+    pub(in crate::request) fn run_ready_operations(&self, batch: &mut Batch) {
         while let Some(ReadyOperation { next, read_digest }) = batch.ready_operations.pop_front() {
             let Some(operation) = self.operation(next) else { continue };
             let mut operation = operation.lock();

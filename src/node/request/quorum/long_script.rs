@@ -8,17 +8,17 @@
 
 use std::time::Duration;
 
-use crate::coordinator::operation::Effect;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::slab::SlabKey;
-use crate::node::common::{OwnedRequest, Request, VnodeRequest};
-use crate::node::request::admission::reply_refused;
-use crate::node::request::run_detached;
-use crate::resp::reply::Reply;
-use crate::runtime::lock::{Mutex, MutexGuard};
-use crate::runtime::task::spawn_blocking;
-use crate::runtime::time::Instant;
-use crate::storage::store::lock_wait::pause_for_locks;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::slab::SlabKey;
+use crate::common::{OwnedRequest, Request, VnodeRequest};
+use crate::request::admission::reply_refused;
+use crate::request::run_detached;
+use kvorum_coordinator::operation::Effect;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::lock::{Mutex, MutexGuard};
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::time::Instant;
+use kvorum_storage::store::lock_wait::pause_for_locks;
 
 use super::{QuorumCoordinator, QuorumTask};
 
@@ -30,7 +30,7 @@ const LOCK_WAIT: Duration = Duration::from_millis(2);
 
 /// Which thread runs an operation's command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::node::request) enum RunThread {
+pub(in crate::request) enum RunThread {
     /// The one that delivers the last response.
     #[default]
     Current,

@@ -1,7 +1,7 @@
 //! Quorum operations: requests that query other replicas before they are answered, including read
 //! repair.
 //!
-//! The state machine is [`crate::coordinator::operation`]. This driver turns its RPCs into frames,
+//! The state machine is [`kvorum_coordinator::operation`]. This driver turns its RPCs into frames,
 //! and the peers' replies into merges, command runs and events.
 
 pub(super) mod digest_read;
@@ -17,36 +17,34 @@ use std::sync::{Arc, Weak};
 
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::hash::Digest;
-use crate::base::id::{MemberIndex, NodeId, VnodeId};
-use crate::base::time::{MonotonicMs, UnixMs};
-use crate::causality::summary::ObservedEntry;
-use crate::command::spec::ExecKind;
-use crate::command::spec::flags::Flag;
-use crate::coordinator::data_limits::PeerQuota;
-use crate::coordinator::operation::{self, Effect, KeySnapshots};
-use crate::coordinator::quorum::QuorumOverride;
-use crate::coordinator::quorum_round::QuorumFailure;
-use crate::coordinator::sloppy_quorum::QuorumPlan;
-use crate::metrics::counters::Metrics;
-use crate::node::cluster::Cluster;
-use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
-use crate::node::common::blocked_clients::BlockedAt;
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::slab::{Slab, SlabKey};
-use crate::node::common::{
-    ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, locked_out,
-};
-use crate::node::engine::Engine;
-use crate::node::pubsub::monitor::RequestOrigin;
-use crate::node::replication::Replication;
-use crate::node::request::local::LocalExecutor;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
-use crate::runtime::lock::Mutex;
-use crate::storage::store::eviction::Victim;
-use crate::storage::store::lock_wait::pause_for_locks;
-use crate::storage::store::vnode_read::VnodeRead;
+use crate::cluster::Cluster;
+use crate::common::batch::{AckWaiter, Batch, ReplyTo};
+use crate::common::blocked_clients::BlockedAt;
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::slab::{Slab, SlabKey};
+use crate::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, locked_out};
+use crate::engine::Engine;
+use crate::pubsub::monitor::RequestOrigin;
+use crate::replication::Replication;
+use crate::request::local::LocalExecutor;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::{MonotonicMs, UnixMs};
+use kvorum_causality::summary::ObservedEntry;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::flags::Flag;
+use kvorum_coordinator::data_limits::PeerQuota;
+use kvorum_coordinator::operation::{self, Effect, KeySnapshots};
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_coordinator::quorum_round::QuorumFailure;
+use kvorum_coordinator::sloppy_quorum::QuorumPlan;
+use kvorum_metrics::counters::Metrics;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_runtime::lock::Mutex;
+use kvorum_storage::store::eviction::Victim;
+use kvorum_storage::store::lock_wait::pause_for_locks;
+use kvorum_storage::store::vnode_read::VnodeRead;
 
 use super::Executor;
 use super::group::LinearGroups;
@@ -109,10 +107,10 @@ impl OperationTable {
 /// The request that an operation runs.
 #[derive(Debug)]
 pub(super) struct OperationRequest {
-    pub(in crate::node) request: OwnedRequest,
+    pub(crate) request: OwnedRequest,
     /// The indexes of its keys among the arguments.
     keys: SmallVec<[u32; 2]>,
-    pub(in crate::node) vnode: VnodeId,
+    pub(crate) vnode: VnodeId,
     /// The vnode of each key; empty if all are in `vnode`.
     vnodes: SmallVec<[VnodeId; 2]>,
     /// The W of its contract.
@@ -120,15 +118,15 @@ pub(super) struct OperationRequest {
 }
 
 #[derive(Debug)]
-pub(in crate::node) struct QuorumTask {
+pub(crate) struct QuorumTask {
     pub(super) machine: operation::QuorumOperation,
     pub(super) work: OperationRequest,
     pub(super) reply: ReplyBytes,
     /// The keys that the reply reports as missing, if `keymiss` events are enabled.
     pub(super) absent: AbsentKeys,
-    pub(in crate::node) reply_to: Option<ReplyTo>,
+    pub(crate) reply_to: Option<ReplyTo>,
     pub(super) deadline: MonotonicMs,
-    pub(in crate::node) position: QueuePosition,
+    pub(crate) position: QueuePosition,
     /// The unanswered check that it sent as a digest read, and the peer that it went to.
     pub(super) digest_check: Option<(MemberIndex, SlabKey)>,
     thread: RunThread,
@@ -182,7 +180,7 @@ fn write_read_error(out: &mut Reply, why: &std::io::Error) {
 }
 
 /// Admits the requests that this node coordinates, and collects their R or W responses.
-pub(crate) struct QuorumCoordinator {
+pub struct QuorumCoordinator {
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) replication: Arc<Replication>,
@@ -508,7 +506,7 @@ impl QuorumCoordinator {
     }
 
     /// Finds an operation, upgrading it first if it is a digest read.
-    pub(in crate::node) fn operation(&self, slab_key: SlabKey) -> Option<Arc<Mutex<QuorumTask>>> {
+    pub(crate) fn operation(&self, slab_key: SlabKey) -> Option<Arc<Mutex<QuorumTask>>> {
         let mut all = self.operations.0.lock();
         if let OperationSlot::Digest(_) = all.find(slab_key)? {
             all.replace_with(slab_key, |read| match read {
@@ -609,7 +607,7 @@ impl QuorumCoordinator {
     }
 
     /// Notifies the operations that were waiting for `peer` that its link has closed.
-    pub(in crate::node) fn on_operations_link_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+    pub(crate) fn on_operations_link_lost(&self, batch: &mut Batch, peer: MemberIndex) {
         self.cluster.routes.set_slow(peer, false);
         for slab_key in self.fail_rpcs_to(peer) {
             self.on_quorum_ack_lost(batch, slab_key, peer);
@@ -617,7 +615,7 @@ impl QuorumCoordinator {
     }
 
     /// Times out overdue operations, and drops RPCs that no operation waits for.
-    pub(in crate::node) fn expire_operations(&self, batch: &mut Batch) {
+    pub(crate) fn expire_operations(&self, batch: &mut Batch) {
         let now = batch.monotonic;
         let is_late = |one: &OperationSlot| match one {
             OperationSlot::Digest(read) => read.is_late(now),

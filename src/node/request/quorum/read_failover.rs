@@ -13,27 +13,27 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::coordinator::read_race::ReadRace;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::forwarded_request::{ForwardedRequest, ReadRetry};
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::slab::SlabKey;
-use crate::node::common::{Request, VnodeRequest};
-use crate::node::request::router::Router;
-use crate::peer::message::{ForwardMode, ForwardOptions, Message};
-use crate::resp::scanner::RequestScanner;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::forwarded_request::{ForwardedRequest, ReadRetry};
+use crate::common::reply_queue::ReplyQueue;
+use crate::common::slab::SlabKey;
+use crate::common::{Request, VnodeRequest};
+use crate::request::router::Router;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_coordinator::read_race::ReadRace;
+use kvorum_peer::message::{ForwardMode, ForwardOptions, Message};
+use kvorum_resp::scanner::RequestScanner;
 
-use crate::node::request::forward::{Forwarder, options_of, protocol_of, with_decoded};
-use crate::node::request::inflight::Inflight;
-use crate::node::request::run_detached;
+use crate::request::forward::{Forwarder, options_of, protocol_of, with_decoded};
+use crate::request::inflight::Inflight;
+use crate::request::run_detached;
 
 impl Inflight {
     /// Marks the reads forwarded to a lost `peer` for retry, except those that their client
     /// followed with a write: the write may have been applied, and the read would see it.
-    pub(in crate::node::request) fn mark_reads_lost(&self, peer: MemberIndex) {
+    pub(in crate::request) fn mark_reads_lost(&self, peer: MemberIndex) {
         let mut forwards = self.forwards.lock();
         for key in forwards.keys_where(|forward| forward.race().is_some()) {
             if let Some(race) = forwards.find(key).and_then(|forward| forward.race()) {
@@ -68,7 +68,7 @@ impl Inflight {
 impl Forwarder {
     /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
     /// batch's record buffer.
-    pub(in crate::node) fn read_retry_state(
+    pub(crate) fn read_retry_state(
         &self,
         batch: &Batch,
         request: &Request<'_>,
@@ -93,11 +93,7 @@ impl Forwarder {
 
     /// Handles a forwarded read that has exceeded the hedge delay. Returns whether any read was
     /// hedged.
-    pub(in crate::node::request) fn on_forward_slow(
-        &self,
-        batch: &mut Batch,
-        key: SlabKey,
-    ) -> bool {
+    pub(in crate::request) fn on_forward_slow(&self, batch: &mut Batch, key: SlabKey) -> bool {
         let mut forwards = self.inflight.forwards.lock();
         let Some(slow) = forwards.find(key).filter(|forward| forward.race().is_none()) else {
             return false;
@@ -144,7 +140,7 @@ impl Forwarder {
 
 impl Router {
     /// Reruns the reads whose coordinator was lost, once its successor is known.
-    pub(in crate::node::request) fn retry_lost_reads(&self, batch: &mut Batch) {
+    pub(in crate::request) fn retry_lost_reads(&self, batch: &mut Batch) {
         let may_run = |retry: &ReadRetry| {
             retry.is_lost
                 && !self.cluster.admission(retry.quorum).is_reader_reconnecting(retry.vnode)
@@ -165,7 +161,7 @@ impl Router {
     /// Reruns by key a forwarded MGET whose reply does not fit in a frame. Any other request stays
     /// in flight.
     #[cold]
-    pub(in crate::node::request) fn split_long_read(&self, batch: &mut Batch, key: SlabKey) {
+    pub(in crate::request) fn split_long_read(&self, batch: &mut Batch, key: SlabKey) {
         let mut forwards = self.forwarder.inflight.forwards.lock();
         let retry = forwards.find(key).and_then(|it| it.retry.take_if(|retry| retry.is_multi_key));
         let Some((forward, retry)) = retry.and_then(|it| Some((forwards.remove(key)?, it))) else {

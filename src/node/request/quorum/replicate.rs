@@ -2,24 +2,24 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::coordinator::replica_set::ReplicaSet;
-use crate::coordinator::routing_table::WriteRecipient;
-use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
-use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest, locked_out};
-use crate::node::request::deadline::extra_time_ms;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::Reply;
-use crate::value::record::{LARGE_RECORD_SIZE, decode_key, decode_txn, is_txn};
+use crate::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest, locked_out};
+use crate::request::deadline::extra_time_ms;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_coordinator::replica_set::ReplicaSet;
+use kvorum_coordinator::routing_table::WriteRecipient;
+use kvorum_coordinator::sloppy_quorum::{Fallback, QuorumPlan};
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::Reply;
+use kvorum_value::record::{LARGE_RECORD_SIZE, decode_key, decode_txn, is_txn};
 
 use super::QuorumCoordinator;
 
 impl QuorumCoordinator {
     /// Makes one attempt. `Err` lists the cold keys to load first; nothing was changed or written.
-    pub(in crate::node::request) fn coordinate_once(
+    pub(in crate::request) fn coordinate_once(
         &self,
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
@@ -92,7 +92,7 @@ impl QuorumCoordinator {
 
     /// Sends the records of the last command to the other replicas and the fallback replicas. The
     /// reply waits until W nodes, including this one, have them.
-    pub(in crate::node::request) fn replicate_and_wait(
+    pub(in crate::request) fn replicate_and_wait(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
@@ -119,7 +119,7 @@ impl QuorumCoordinator {
     }
 
     /// Holds the reply of the write that was just [replicated](Self::replicate) with a waiter.
-    pub(in crate::node::request) fn await_acks(
+    pub(in crate::request) fn await_acks(
         &self,
         batch: &mut Batch,
         (candidates, replicas): (u16, &ReplicaSet),
@@ -150,7 +150,7 @@ impl QuorumCoordinator {
     /// link) and to the fallback replicas. Returns the quorum-eligible recipients as a bitmap of
     /// replica indexes, and registers `waiter` with each. The peers needed for W copies, and at
     /// least one, get the records at once; the others shortly after.
-    pub(in crate::node) fn replicate(
+    pub(crate) fn replicate(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,

@@ -6,23 +6,23 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tracing::error;
 
-use crate::base::hash::Digest;
-use crate::base::id::MemberIndex;
-use crate::base::time::UnixMs;
-use crate::causality::summary::EntrySummary;
-use crate::causality::watermark::Watermark;
-use crate::coordinator::operation::{ReplicaRequest, ReplicaResponse};
-use crate::node::common::VnodeRequest;
-use crate::node::common::batch::Batch;
-use crate::node::common::slab::SlabKey;
-use crate::node::replication::pending_rpc::{PendingRpc, QuorumRpc};
-use crate::peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
-use crate::runtime::task::spawn;
-use crate::runtime::time::sleep;
-use crate::storage::store::merge::MergeOutcome;
-use crate::value::record;
+use crate::common::VnodeRequest;
+use crate::common::batch::Batch;
+use crate::common::slab::SlabKey;
+use crate::replication::pending_rpc::{PendingRpc, QuorumRpc};
+use kvorum_base::hash::Digest;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::time::UnixMs;
+use kvorum_causality::summary::EntrySummary;
+use kvorum_causality::watermark::Watermark;
+use kvorum_coordinator::operation::{ReplicaRequest, ReplicaResponse};
+use kvorum_peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
+use kvorum_runtime::error;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::sleep;
+use kvorum_storage::store::merge::MergeOutcome;
+use kvorum_value::record;
 
 use super::long_script::ASK_AGAIN_MS;
 use super::{QuorumCoordinator, QuorumTask};
@@ -32,7 +32,7 @@ const NO_RPC: u64 = !CHECK_DIGEST_READ;
 
 impl QuorumCoordinator {
     /// Asks a peer whether its state of one key matches what the operation last read.
-    pub(in crate::node::request) fn check(
+    pub(in crate::request) fn check(
         &self,
         batch: &mut Batch,
         slab_key: SlabKey,
@@ -112,7 +112,7 @@ impl QuorumCoordinator {
     }
 
     /// Read repair: sends a peer the full record of one key.
-    pub(in crate::node::request) fn put(
+    pub(in crate::request) fn put(
         &self,
         batch: &mut Batch,
         slab_key: SlabKey,
@@ -135,7 +135,7 @@ impl QuorumCoordinator {
     }
 
     /// Handles a peer's reply to a check.
-    pub(in crate::node) fn on_check_reply(
+    pub(crate) fn on_check_reply(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
@@ -206,13 +206,7 @@ impl QuorumCoordinator {
     }
 
     /// Handles a peer's reply to a read repair; `ok` is whether it was stored.
-    pub(in crate::node) fn on_put_ack(
-        &self,
-        batch: &mut Batch,
-        peer: MemberIndex,
-        id: u64,
-        ok: bool,
-    ) {
+    pub(crate) fn on_put_ack(&self, batch: &mut Batch, peer: MemberIndex, id: u64, ok: bool) {
         let reply = if ok { ReplicaResponse::Same } else { ReplicaResponse::Rejected };
         self.on_rpc_reply(batch, peer, id, |_, _, _| reply);
     }
@@ -267,7 +261,7 @@ impl QuorumCoordinator {
     }
 
     /// Drops all RPCs to `peer`, and returns the operations that were waiting for them.
-    pub(in crate::node::request) fn fail_rpcs_to(&self, peer: MemberIndex) -> Vec<SlabKey> {
+    pub(in crate::request) fn fail_rpcs_to(&self, peer: MemberIndex) -> Vec<SlabKey> {
         let mut asked = self.replication.pending_rpcs.lock();
         let slab_keys = asked.keys_where(|asked| asked.peer() == peer);
         let of = |asked| match asked {
@@ -279,7 +273,7 @@ impl QuorumCoordinator {
     }
 
     /// Drops the RPCs whose operation has ended or whose deadline has passed.
-    pub(in crate::node::request) fn expire_rpcs(&self, now: UnixMs) {
+    pub(in crate::request) fn expire_rpcs(&self, now: UnixMs) {
         let mut operations = self.operations.0.lock();
         let mut asked = self.replication.pending_rpcs.lock();
         let expired = asked.keys_where(|asked| match asked {

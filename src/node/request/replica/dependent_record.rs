@@ -4,27 +4,27 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::base::id::MemberIndex;
-use crate::node::common::batch::Batch;
-use crate::node::request::Executor;
-use crate::peer::message::Message;
-use crate::peer::outbox::Outbox;
-use crate::peer::stream_receiver::BackgroundMerge;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
-use crate::runtime::time::sleep;
+use crate::common::batch::Batch;
+use crate::request::Executor;
+use kvorum_base::id::MemberIndex;
+use kvorum_peer::message::Message;
+use kvorum_peer::outbox::Outbox;
+use kvorum_peer::stream_receiver::BackgroundMerge;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::sleep;
 
 use super::ReplicaReceiver;
 use super::large_record::PartialRecord;
 use super::waiting_records::{WAIT_MS, WaitingRecords};
 
 /// The waiting records of a link, shared by its reader and a timer task.
-pub(in crate::node) type SharedWaitingRecords = Arc<Mutex<WaitingRecords>>;
+pub(crate) type SharedWaitingRecords = Arc<Mutex<WaitingRecords>>;
 
 impl ReplicaReceiver {
     /// Retries the records from `peer` that wait. Returns those to acknowledge once `batch` is
     /// committed.
-    pub(in crate::node) fn retry_waiting_records(
+    pub(crate) fn retry_waiting_records(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,

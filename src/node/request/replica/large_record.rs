@@ -6,39 +6,39 @@
 //! ```
 //!
 //! Merges commute, so only the client that wrote the large record waits for it. No [GC
-//! watermark](crate::anti_entropy::gc_watermark) rises past it until it is stored.
+//! watermark](kvorum_anti_entropy::gc_watermark) rises past it until it is stored.
 
 use std::time::Duration;
 
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::causality::watermark::Watermark;
-use crate::peer::stream_receiver::BackgroundMerge;
-use crate::runtime::task::{spawn, spawn_blocking};
-use crate::runtime::time::timeout;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_causality::watermark::Watermark;
+use kvorum_peer::stream_receiver::BackgroundMerge;
+use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::timeout;
 
 use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use super::merge::MergeResult;
-use crate::node::request::Executor;
+use crate::request::Executor;
 
 /// Keepalive interval: a peer that receives nothing for longer may time the write out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A large record that is being received in fragments.
 #[derive(Debug)]
-pub(in crate::node) struct PartialRecord {
+pub(crate) struct PartialRecord {
     /// Its position in the peer's stream.
-    pub(in crate::node) position: BackgroundMerge,
-    pub(in crate::node) vnode: VnodeId,
-    pub(in crate::node) size: usize,
-    pub(in crate::node) record: Vec<u8>,
+    pub(crate) position: BackgroundMerge,
+    pub(crate) vnode: VnodeId,
+    pub(crate) size: usize,
+    pub(crate) record: Vec<u8>,
 }
 
 impl ReplicaReceiver {
     /// Merges a fully received record from `peer`. `may_drop` is whether the peer knows that this
     /// node may store nothing. `propagate` is called if no other node will send the record to the
     /// other replicas.
-    pub(in crate::node) fn merge_large_record(
+    pub(crate) fn merge_large_record(
         &self,
         peer: MemberIndex,
         complete: PartialRecord,

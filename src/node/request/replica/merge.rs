@@ -2,42 +2,41 @@
 
 use std::io;
 
-use tracing::error;
-
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::time::MonotonicMs;
-use crate::causality::watermark::Watermark;
-use crate::coordinator::replica_set::Coordination;
-use crate::node::common::ColdKeys;
-use crate::node::common::batch::Batch;
-use crate::ring::database::flush_marker_scope;
-use crate::runtime::task::block_in_place;
-use crate::storage::log::prewrite::PrewrittenFrame;
-use crate::storage::store::merge::MergeOutcome;
-use crate::storage::store::off_lock_write::{self, KeySnapshot};
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::record::{self, LARGE_RECORD_SIZE, Record};
+use crate::common::ColdKeys;
+use crate::common::batch::Batch;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
+use kvorum_causality::watermark::Watermark;
+use kvorum_coordinator::replica_set::Coordination;
+use kvorum_ring::database::flush_marker_scope;
+use kvorum_runtime::error;
+use kvorum_runtime::task::block_in_place;
+use kvorum_storage::log::prewrite::PrewrittenFrame;
+use kvorum_storage::store::merge::MergeOutcome;
+use kvorum_storage::store::off_lock_write::{self, KeySnapshot};
+use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::record::{self, LARGE_RECORD_SIZE, Record};
 
 use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
-use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
-use crate::node::request::txn::sorted_vnodes;
+use crate::request::offload::OFF_LOCK_ATTEMPTS;
+use crate::request::txn::sorted_vnodes;
 
 /// Space for so many records of a transaction is reserved before any is known to be valid.
 const TXN_RECORDS_RESERVED: usize = 16;
 
 /// The result of merging a peer's record.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::node) struct MergeResult {
+pub(crate) struct MergeResult {
     /// Whether this node has stored it.
-    pub(in crate::node) is_stored: bool,
+    pub(crate) is_stored: bool,
     /// Whether it was new, and its author can no longer send it to the other replicas.
-    pub(in crate::node) is_orphan: bool,
+    pub(crate) is_orphan: bool,
     /// Whether it was a transaction, and had a new write.
-    pub(in crate::node) is_new_txn: bool,
+    pub(crate) is_new_txn: bool,
     /// Whether it is not stored because it is, or contains, a dependent record without its base.
-    pub(in crate::node) lacks_base: bool,
+    pub(crate) lacks_base: bool,
 }
 
 impl MergeResult {
@@ -68,7 +67,7 @@ impl IncomingRecord<'_> {
 impl ReplicaReceiver {
     /// Merges write `number` of a peer's stream. If it or the value on disk is unreadable, it is
     /// not acknowledged and is resent on the next link.
-    pub(in crate::node) fn merge_replicated(
+    pub(crate) fn merge_replicated(
         &self,
         batch: &mut Batch,
         (peer, number): (MemberIndex, u64),
@@ -100,7 +99,7 @@ impl ReplicaReceiver {
 
     /// Merges a record sent outside the stream by a peer whose GC watermark is `peer_watermark`:
     /// see [`VnodeWrite::merge_with_watermark`].
-    pub(in crate::node) fn merge_direct(
+    pub(crate) fn merge_direct(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
@@ -170,7 +169,7 @@ impl ReplicaReceiver {
     }
 
     /// Merges `record`, encoded as `bytes`, into the local state of `key`, outside a stream.
-    pub(in crate::node) fn merge(
+    pub(crate) fn merge(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,

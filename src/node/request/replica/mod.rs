@@ -2,17 +2,17 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::metrics::counters::Metrics;
-use crate::node::cluster::Cluster;
-use crate::node::engine::Engine;
-use crate::node::replication::Replication;
-use crate::node::request::local::LocalExecutor;
+use crate::cluster::Cluster;
+use crate::engine::Engine;
+use crate::replication::Replication;
+use crate::request::local::LocalExecutor;
+use kvorum_metrics::counters::Metrics;
 
 use super::Executor;
 
-pub(in crate::node) mod dependent_record;
-pub(in crate::node) mod large_record;
-pub(in crate::node) mod merge;
+pub(crate) mod dependent_record;
+pub(crate) mod large_record;
+pub(crate) mod merge;
 mod orphans;
 mod state_in_parts;
 mod waiting_records;

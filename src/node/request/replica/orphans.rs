@@ -4,10 +4,10 @@
 //! A key that keeps changing differs in every exchange. Its old orphans must not count again, or
 //! each exchange would schedule the next.
 
-use crate::base::id::{Actor, VnodeId};
-use crate::causality::context::CountedDot;
-use crate::node::common::clock;
-use crate::value::record::Record;
+use crate::common::clock;
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_causality::context::CountedDot;
+use kvorum_value::record::Record;
 
 use super::ReplicaReceiver;
 

@@ -1,4 +1,4 @@
-//! Replica side of an entry that a peer's exchange sends in [parts](crate::value::state_part).
+//! Replica side of an entry that a peer's exchange sends in [parts](kvorum_value::state_part).
 //!
 //! ```text
 //!  link ─► part ─► part ─► … ─► End ─► blocking thread: merge, log ─► acknowledged
@@ -6,19 +6,18 @@
 //!
 //! The peer's exchanges send nothing else until End is acknowledged. Its stream goes on.
 
-use tracing::error;
-
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::id::{MemberIndex, VnodeId};
-use crate::base::wire::WireError;
-use crate::causality::watermark::Watermark;
-use crate::node::request::Executor;
-use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
-use crate::runtime::task::{block_in_place, spawn_blocking};
-use crate::storage::store::merge::MergeOutcome;
-use crate::value::entry::Entry;
-use crate::value::record::Record;
-use crate::value::state_part::{PartAssembly, StatePart};
+use crate::request::Executor;
+use crate::request::offload::OFF_LOCK_ATTEMPTS;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::wire::WireError;
+use kvorum_causality::watermark::Watermark;
+use kvorum_runtime::error;
+use kvorum_runtime::task::{block_in_place, spawn_blocking};
+use kvorum_storage::store::merge::MergeOutcome;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::Record;
+use kvorum_value::state_part::{PartAssembly, StatePart};
 
 use super::ReplicaReceiver;
 use super::merge::MergeResult;
@@ -26,7 +25,7 @@ use super::merge::MergeResult;
 impl ReplicaReceiver {
     /// Adds a part to the state that is arriving on a link. Returns its key and entry once it is
     /// complete.
-    pub(in crate::node) fn add_state_part(
+    pub(crate) fn add_state_part(
         &self,
         arriving: &mut Option<Box<PartAssembly>>,
         bytes: &[u8],
@@ -51,7 +50,7 @@ impl ReplicaReceiver {
 
     /// Merges a complete state from `peer` in the background, and passes the result to `done` once
     /// it is in the WAL. If that fails, the link is closed, so that the exchange starts again.
-    pub(in crate::node) fn merge_assembled(
+    pub(crate) fn merge_assembled(
         &self,
         (peer, peer_watermark): (MemberIndex, Watermark),
         vnode: VnodeId,

@@ -14,13 +14,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::VnodeId;
-use crate::base::time::MonotonicMs;
-use crate::peer::stream_receiver::BackgroundMerge;
-use crate::value::record::{decode_key, dependent_records};
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::MonotonicMs;
+use kvorum_peer::stream_receiver::BackgroundMerge;
+use kvorum_value::record::{decode_key, dependent_records};
 
 /// How long a record waits for an earlier one before the whole entry is requested.
-pub(in crate::node) const WAIT_MS: u64 = 100;
+pub(crate) const WAIT_MS: u64 = 100;
 
 /// With more waiting records than this, the entries are requested at once.
 const WAITING_MAX: usize = 1_024;
@@ -37,7 +37,7 @@ struct WaitingRecord {
 
 /// The waiting records of one link.
 #[derive(Debug, Default)]
-pub(in crate::node) struct WaitingRecords {
+pub(crate) struct WaitingRecords {
     records: Vec<WaitingRecord>,
     /// The last request, and the last one that was answered.
     requested: u64,
@@ -45,16 +45,16 @@ pub(in crate::node) struct WaitingRecords {
     /// The last record that was waiting when the end of the peer's backlog arrived.
     caught_up_after: Option<BackgroundMerge>,
     /// Whether a task calls [`WaitingRecords::take_due`].
-    pub(in crate::node) has_timer: bool,
+    pub(crate) has_timer: bool,
 }
 
 impl WaitingRecords {
-    pub(in crate::node) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
     /// Adds the record or transaction `bytes`, at `position` in the peer's stream.
-    pub(in crate::node) fn add(
+    pub(crate) fn add(
         &mut self,
         position: BackgroundMerge,
         vnode: VnodeId,
@@ -67,7 +67,7 @@ impl WaitingRecords {
 
     /// Retries the records with `merge`, which returns whether one no longer waits. Returns those
     /// that are done, to be acknowledged once the WAL has what was merged.
-    pub(in crate::node) fn retry(
+    pub(crate) fn retry(
         &mut self,
         mut merge: impl FnMut(VnodeId, &[u8]) -> bool,
     ) -> Vec<BackgroundMerge> {
@@ -87,7 +87,7 @@ impl WaitingRecords {
     }
 
     /// The id of a new request and the keys that it asks for, if one is due. One is open at a time.
-    pub(in crate::node) fn take_due(&mut self, now: MonotonicMs) -> Option<(u64, Vec<Vec<u8>>)> {
+    pub(crate) fn take_due(&mut self, now: MonotonicMs) -> Option<(u64, Vec<Vec<u8>>)> {
         let is_overdue = now.since(self.records.first()?.since) >= WAIT_MS;
         if self.answered < self.requested || !is_overdue && self.records.len() <= WAITING_MAX {
             return None;
@@ -104,32 +104,32 @@ impl WaitingRecords {
 
     /// Handles the end of the peer's backlog. Returns whether it only takes effect
     /// [later](Self::take_caught_up).
-    pub(in crate::node) fn delay_caught_up(&mut self) -> bool {
+    pub(crate) fn delay_caught_up(&mut self) -> bool {
         let last = self.records.iter().map(|record| record.position).max();
         self.caught_up_after = last;
         last.is_some()
     }
 
     /// Handles the start of another backlog, which voids the end of the last one.
-    pub(in crate::node) fn cancel_caught_up(&mut self) {
+    pub(crate) fn cancel_caught_up(&mut self) {
         self.caught_up_after = None;
     }
 
     /// Whether the records that delayed the end of the backlog have all been merged. True once.
-    pub(in crate::node) fn take_caught_up(&mut self) -> bool {
+    pub(crate) fn take_caught_up(&mut self) -> bool {
         let first = self.records.iter().map(|record| record.position).min();
         self.caught_up_after.take_if(|last| first.is_none_or(|first| first > *last)).is_some()
     }
 
     /// Records that the peer has sent the entries of a request.
-    pub(in crate::node) fn on_answered(&mut self, request: u64) {
+    pub(crate) fn on_answered(&mut self, request: u64) {
         self.answered = self.answered.max(request.min(self.requested));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::peer::stream_receiver::StreamReceiver;
+    use kvorum_peer::stream_receiver::StreamReceiver;
 
     use super::*;
 

@@ -1,4 +1,4 @@
-//! Drives an [atomic request across groups](crate::linear::txn) from the client's node.
+//! Drives an [atomic request across groups](kvorum_linear::txn) from the client's node.
 //!
 //! A request that only reads first tries without locks: it fetches digests of its keys, and then
 //! reads them. If no digest has changed, all keys had those values at one instant in between.
@@ -10,15 +10,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::VnodeId;
-use crate::base::wire::{Cursor, WireWrite};
-use crate::command::table::lookup_internal;
-use crate::command::txn::copy::{EncodedCopies, decode_copies, encode_copies};
-use crate::linear::txn::message::{PartHeader, PartOp, PartReply, PartStatus, TxnId};
-use crate::resp::reply::Reply;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
-use crate::runtime::time::{Instant, sleep, timeout_at};
+use kvorum_base::id::VnodeId;
+use kvorum_base::wire::{Cursor, WireWrite};
+use kvorum_command::table::lookup_internal;
+use kvorum_command::txn::copy::{EncodedCopies, decode_copies, encode_copies};
+use kvorum_linear::txn::message::{PartHeader, PartOp, PartReply, PartStatus, TxnId};
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::{Instant, sleep, timeout_at};
 
 use super::client::{ErrorLine, PartContent, RETRY_PAUSE, ShardClient, error_line};
 use super::gather::Gathered;

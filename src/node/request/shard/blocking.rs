@@ -11,15 +11,15 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
-use crate::command::spec::stream_layout::StreamReadLayout;
-use crate::command::stream::read::relative_ids;
-use crate::command::txn::specs;
-use crate::coordinator::blocked_queue::UnblockReason;
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::scatter_gather::bulk;
-use crate::runtime::time::sleep;
-use crate::value::view::ValueKind;
+use crate::common::reply_queue::ReplyQueue;
+use crate::common::scatter_gather::bulk;
+use kvorum_command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
+use kvorum_command::spec::stream_layout::StreamReadLayout;
+use kvorum_command::stream::read::relative_ids;
+use kvorum_command::txn::specs;
+use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_runtime::time::sleep;
+use kvorum_value::view::ValueKind;
 
 use super::ShardMethod;
 use super::client::{ErrorLine, RETRY_PAUSE, ShardClient};

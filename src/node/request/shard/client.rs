@@ -4,22 +4,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::base::events::EventClass;
-use crate::base::hash::Digest;
-use crate::base::id::VnodeId;
-use crate::command::txn::{TxnBuilder, specs};
-use crate::linear::txn::message::{PartHeader, PartOp, PartReply};
-use crate::node::common::Request;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::reply_queue::{MessageBarriers, ReplyBytes, ReplyQueue};
-use crate::node::common::scatter_gather::bulk;
-use crate::node::request::forward::request_of;
-use crate::node::request::inflight::error_reply;
-use crate::node::request::{Executor, run_detached};
-use crate::peer::message::{ForwardOptions, FwdStatus};
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::database::txn_table_key;
-use crate::runtime::time::{Instant, sleep};
+use crate::common::Request;
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::reply_queue::{MessageBarriers, ReplyBytes, ReplyQueue};
+use crate::common::scatter_gather::bulk;
+use crate::request::forward::request_of;
+use crate::request::inflight::error_reply;
+use crate::request::{Executor, run_detached};
+use kvorum_base::events::EventClass;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::VnodeId;
+use kvorum_command::txn::{TxnBuilder, specs};
+use kvorum_linear::txn::message::{PartHeader, PartOp, PartReply};
+use kvorum_peer::message::{ForwardOptions, FwdStatus};
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::database::txn_table_key;
+use kvorum_runtime::time::{Instant, sleep};
 
 use super::plan::{Shard, ShardCommand};
 

@@ -1,4 +1,4 @@
-//! Fetches the [copies](crate::command::txn::copy) that a command needs of other shards' keys.
+//! Fetches the [copies](kvorum_command::txn::copy) that a command needs of other shards' keys.
 //!
 //! ```text
 //!  small copies, and the sizes of the others ─► too much? refuse ─► wait for memory ─► the others
@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::command::txn::copy::{EncodedCopies, KeyCopies};
-use crate::command::txn::specs;
-use crate::linear::txn::message::{PartHeader, PartOp};
-use crate::node::common::clock;
-use crate::node::common::hit_stats::{CountingViews, HitStats};
-use crate::node::common::scatter_gather::{bulk, integer};
-use crate::node::request::invoke::Invocation;
-use crate::node::request::router::Router;
-use crate::resp::reply::Reply;
-use crate::runtime::task::spawn_blocking;
+use crate::common::clock;
+use crate::common::hit_stats::{CountingViews, HitStats};
+use crate::common::scatter_gather::{bulk, integer};
+use crate::request::invoke::Invocation;
+use crate::request::router::Router;
+use kvorum_command::txn::copy::{EncodedCopies, KeyCopies};
+use kvorum_command::txn::specs;
+use kvorum_linear::txn::message::{PartHeader, PartOp};
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::task::spawn_blocking;
 
 use super::client::{ErrorLine, PartContent, ShardClient, error_line};
 use super::plan::{CopySource, GatheredStep, ShardCommand};
@@ -33,7 +33,7 @@ const SMALL_SIZE_MAX: usize = 64 << 10;
 const SHARES: usize = 1_024;
 
 /// The shares that no request holds.
-pub(in crate::node::request) struct GatherBudget(Arc<Semaphore>);
+pub(in crate::request) struct GatherBudget(Arc<Semaphore>);
 
 impl Default for GatherBudget {
     fn default() -> GatherBudget {

@@ -1,15 +1,15 @@
 //! Locks every slot of every shard, so that a backup finds no request half done.
 //!
 //! The first shard's lock orders the backups among themselves. The other shards are locked at once:
-//! a request that meets such a lock [gives up its own](crate::node::request::group::slot_locks).
+//! a request that meets such a lock [gives up its own](crate::request::group::slot_locks).
 //! All clients of the shards wait meanwhile, so a backup has no more time than their requests.
 
 use std::sync::Arc;
 
-use crate::linear::txn::message::PartHeader;
-use crate::node::request::Executor;
-use crate::runtime::task::{Task, spawn};
-use crate::runtime::time::{Instant, timeout_at};
+use crate::request::Executor;
+use kvorum_linear::txn::message::PartHeader;
+use kvorum_runtime::task::{Task, spawn};
+use kvorum_runtime::time::{Instant, timeout_at};
 
 use super::client::{PartContent, ShardClient};
 use super::plan::Shard;
@@ -22,7 +22,7 @@ impl Executor {
     ///
     /// # Errors
     /// The line of the error reply. `work` may have run in part, or without the locks.
-    pub(in crate::node) async fn with_shards_locked<T>(
+    pub(crate) async fn with_shards_locked<T>(
         self: &Arc<Self>,
         asked_at: Instant,
         work: impl Future<Output = T>,

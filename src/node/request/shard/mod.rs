@@ -16,28 +16,28 @@ pub(super) mod gather;
 mod lock_all;
 mod plan;
 mod recovery;
-pub(in crate::node) mod stray_keys;
+pub(crate) mod stray_keys;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use crate::base::time::MonotonicMs;
-use crate::command::args::blocking::is_null_reply;
-use crate::command::spec::ExecKind;
-use crate::command::spec::error::EXEC_ABORT_PREFIX;
-use crate::command::spec::handler::AtomicCommand;
-use crate::command::spec::stream_layout::StreamReadLayout;
-use crate::command::txn::{TxnBuilder, specs};
-use crate::linear::txn::message::{PartHeader, PartOp, TxnId};
-use crate::node::cluster::capabilities::Capability;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::blocked_clients::BlockedAt;
-use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{Request, RequestOutcome, keys_of, reply_error};
-use crate::resp::reply::Reply;
-use crate::ring::slot::slot_of;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
+use crate::cluster::capabilities::Capability;
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::common::blocked_clients::BlockedAt;
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::common::{Request, RequestOutcome, keys_of, reply_error};
+use kvorum_base::time::MonotonicMs;
+use kvorum_command::args::blocking::is_null_reply;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
+use kvorum_command::spec::handler::AtomicCommand;
+use kvorum_command::spec::stream_layout::StreamReadLayout;
+use kvorum_command::txn::{TxnBuilder, specs};
+use kvorum_linear::txn::message::{PartHeader, PartOp, TxnId};
+use kvorum_resp::reply::Reply;
+use kvorum_ring::slot::slot_of;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
 
 use super::invoke::run_keyless;
 use super::router::Router;
@@ -50,7 +50,7 @@ use plan::{Shard, ShardCommand, StepPlan, TxnPlan, merge_replies};
 
 /// What a node remembers of a group between the requests whose home it is.
 #[derive(Debug, Default)]
-pub(in crate::node) struct HomeCache {
+pub(crate) struct HomeCache {
     /// Its fence, as last seen.
     fence: AtomicU64,
     /// The requests whose decisions it may delete, and since when one has waited. The next part for
@@ -59,7 +59,7 @@ pub(in crate::node) struct HomeCache {
 }
 
 impl HomeCache {
-    pub(in crate::node) fn has_finished(&self) -> bool {
+    pub(crate) fn has_finished(&self) -> bool {
         !self.finished.lock().0.is_empty()
     }
 }
@@ -131,7 +131,7 @@ impl Router {
     /// The plan for an EXEC or one command. `None` if it cannot run across groups.
     fn plan_txn(
         &self,
-        spec: &'static crate::command::spec::Spec,
+        spec: &'static kvorum_command::spec::Spec,
         args: &[&[u8]],
     ) -> Option<TxnPlan> {
         let request = match spec.run {
@@ -184,7 +184,7 @@ impl Router {
             layout.into_iter().for_each(|layout| args[layout.keys.end..].fill(b"0"));
             run_keyless(batch, &Request { args: &args, ..*request }, out);
             if !is_null_reply(&out.bytes[mark..]) {
-                return RequestOutcome::Replied(crate::peer::message::FwdStatus::NotRun);
+                return RequestOutcome::Replied(kvorum_peer::message::FwdStatus::NotRun);
             }
             out.bytes.truncate(mark);
         }

@@ -8,21 +8,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::base::hash::Digest;
-use crate::command::key::sort::has_key_patterns;
-use crate::command::spec::flags::{Access, Flag};
-use crate::command::spec::handler::AtomicCommand;
-use crate::command::spec::stream_layout::StreamReadLayout;
-use crate::command::spec::{ExecKind, ReplyMerge, Spec};
-use crate::command::table::key_access::for_each_key;
-use crate::command::table::{error, lookup_internal};
-use crate::command::txn::copy::{EncodedCopies, encode_copies};
-use crate::command::txn::{TxnRequest, TxnStep};
-use crate::linear::txn::TxnRule;
-use crate::linear::txn::message::PartReply;
-use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::{Protocol, Reply};
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use kvorum_base::hash::Digest;
+use kvorum_command::key::sort::has_key_patterns;
+use kvorum_command::spec::flags::{Access, Flag};
+use kvorum_command::spec::handler::AtomicCommand;
+use kvorum_command::spec::stream_layout::StreamReadLayout;
+use kvorum_command::spec::{ExecKind, ReplyMerge, Spec};
+use kvorum_command::table::key_access::for_each_key;
+use kvorum_command::table::{error, lookup_internal};
+use kvorum_command::txn::copy::{EncodedCopies, encode_copies};
+use kvorum_command::txn::{TxnRequest, TxnStep};
+use kvorum_linear::txn::TxnRule;
+use kvorum_linear::txn::message::PartReply;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::{Protocol, Reply};
 
 /// A slot, or at level `linear` the first vnode of a group.
 pub(super) type Shard = u16;
@@ -127,7 +127,7 @@ impl GatheredStep {
     fn of(command: &ShardCommand, keys: &[(usize, Shard)]) -> Option<GatheredStep> {
         let (spec, args, mut written) = (command.spec, command.args(), BTreeSet::new());
         if spec.flags.has(Flag::Write) {
-            let record = |at, access: crate::command::spec::flags::AccessFlags| {
+            let record = |at, access: kvorum_command::spec::flags::AccessFlags| {
                 written.extend((!access.has(Access::Ro)).then_some(at));
             };
             for_each_key(spec, &args, record).ok()?;

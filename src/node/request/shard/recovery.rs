@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use tracing::{error, info};
-
-use crate::base::time::MonotonicMs;
-use crate::linear::txn::TxnRule;
-use crate::linear::txn::message::{PartHeader, PartOp, PartStatus, TxnId};
-use crate::linear::txn::table::OverdueTxn;
-use crate::node::request::Executor;
-use crate::node::request::group::LinearGroup;
-use crate::runtime::task::spawn;
+use crate::request::Executor;
+use crate::request::group::LinearGroup;
+use kvorum_base::time::MonotonicMs;
+use kvorum_linear::txn::TxnRule;
+use kvorum_linear::txn::message::{PartHeader, PartOp, PartStatus, TxnId};
+use kvorum_linear::txn::table::OverdueTxn;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::{error, info};
 
 use super::atomic::{AtomicRun, Decision};
 use super::client::{PartContent, ShardClient};
@@ -64,7 +63,7 @@ impl ShardClient {
 impl Executor {
     /// Periodic work for a shard: deletes finished decisions, and as its leader resolves the
     /// requests in doubt.
-    pub(in crate::node) fn finish_overdue(self: &Arc<Self>, group: &LinearGroup, now: MonotonicMs) {
+    pub(crate) fn finish_overdue(self: &Arc<Self>, group: &LinearGroup, now: MonotonicMs) {
         let shard = group.spec.vnodes.start;
         let is_due = {
             let (finished, since) = &mut *group.as_home.finished.lock();

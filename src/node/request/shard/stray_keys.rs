@@ -11,22 +11,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::warn;
-
-use crate::anti_entropy::pending_sync::PendingSync;
-use crate::base::hash::Digest;
-use crate::base::id::VnodeId;
-use crate::command::table::lookup;
-use crate::node::common::clock;
-use crate::node::common::scatter_gather::bulk;
-use crate::node::request::Executor;
-use crate::node::request::invoke::Invocation;
-use crate::resp::reply::Reply;
-use crate::ring::database::{Database, keyspace_vnode, name_of};
-use crate::ring::slot::slot_of;
-use crate::runtime::time::sleep;
-use crate::value::mutation::Mutation;
-use crate::value::view::KeyReader;
+use crate::common::clock;
+use crate::common::scatter_gather::bulk;
+use crate::request::Executor;
+use crate::request::invoke::Invocation;
+use kvorum_anti_entropy::pending_sync::PendingSync;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::VnodeId;
+use kvorum_command::table::lookup;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::{Database, keyspace_vnode, name_of};
+use kvorum_ring::slot::slot_of;
+use kvorum_runtime::time::sleep;
+use kvorum_runtime::warn;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::view::KeyReader;
 
 use super::client::ShardClient;
 use super::plan::ShardCommand;
@@ -49,19 +48,19 @@ struct DumpedKey {
 }
 
 /// The job that moves the stray keys of the vnodes that this node coordinates.
-pub(in crate::node) struct StrayKeyMover {
+pub(crate) struct StrayKeyMover {
     client: ShardClient,
-    /// The fork and resets of the [lineage](crate::membership::lineage) at which each vnode had no
+    /// The fork and resets of the [lineage](kvorum_membership::lineage) at which each vnode had no
     /// stray key. New ones come only with a change of those.
     cleared_at: BTreeMap<VnodeId, (u64, u32)>,
 }
 
 impl StrayKeyMover {
-    pub(in crate::node) fn new(node: Arc<Executor>) -> StrayKeyMover {
+    pub(crate) fn new(node: Arc<Executor>) -> StrayKeyMover {
         StrayKeyMover { client: ShardClient::new(node, None), cleared_at: BTreeMap::new() }
     }
 
-    pub(in crate::node) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let node = self.client.node.clone();
         loop {
             sleep(POLL_INTERVAL).await;

@@ -3,17 +3,17 @@
 //! They work only if one node coordinates all keys. From the first such command on, the transaction
 //! holds all vnode locks.
 
-use crate::base::id::VnodeId;
-use crate::command::args::scan::ScanArgs;
-use crate::command::spec::event::NO_EVENTS;
-use crate::command::spec::handler::FanOutCommand;
-use crate::resp::reply::Reply;
-use crate::ring::database::Database;
-use crate::value::mutation::Mutation;
+use kvorum_base::id::VnodeId;
+use kvorum_command::args::scan::ScanArgs;
+use kvorum_command::spec::event::NO_EVENTS;
+use kvorum_command::spec::handler::FanOutCommand;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_value::mutation::Mutation;
 
 use super::{SIZE_MAX, TxnExecutor};
-use crate::node::request::fan_out::{can_clear_vnode, has_valid_flush_args, is_flushed};
-use crate::node::request::scan;
+use crate::request::fan_out::{can_clear_vnode, has_valid_flush_args, is_flushed};
+use crate::request::scan;
 
 /// Approximate WAL bytes of a delete, excluding the key name.
 const TOMBSTONE_SIZE: usize = 64;
@@ -21,7 +21,7 @@ const TOMBSTONE_SIZE: usize = 64;
 impl TxnExecutor<'_, '_> {
     /// Runs such a command. Its last argument is the number of the selected database.
     /// `is_part`: it is the share of one `linear` group in a command that covers other keys too.
-    pub(in crate::node::request) fn run_all_keys_command(
+    pub(in crate::request) fn run_all_keys_command(
         &mut self,
         kind: FanOutCommand,
         args: &[&[u8]],

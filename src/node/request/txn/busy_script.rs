@@ -9,29 +9,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::id::VnodeId;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{AtomicCommand, FanOutCommand};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::txn::specs;
-use crate::node::common::batch::{Batch, TakeReplyTo};
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::script_cache::{PeerLookup, PeerReplies};
-use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
-use crate::node::request::forward::Forwarder;
-use crate::node::request::local::LocalExecutor;
-use crate::node::request::router::Router;
-use crate::resp::reply::Reply;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::spawn;
-use crate::runtime::time::{Instant, sleep};
-use crate::storage::store::lock_wait::BusyVnodes;
+use crate::common::batch::{Batch, TakeReplyTo};
+use crate::common::reply_queue::ReplyQueue;
+use crate::common::script_cache::{PeerLookup, PeerReplies};
+use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::request::forward::Forwarder;
+use crate::request::local::LocalExecutor;
+use crate::request::router::Router;
+use kvorum_base::id::VnodeId;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{AtomicCommand, FanOutCommand};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::txn::specs;
+use kvorum_resp::reply::Reply;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::{Instant, sleep};
+use kvorum_storage::store::lock_wait::BusyVnodes;
 
 use super::script::Scripting;
-use crate::node::request::run_detached;
+use crate::request::run_detached;
 
 /// Interval between checks whether a script has released the requested vnodes.
-pub(in crate::node::request) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(in crate::request) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The error when no script is running for long.
 pub const NOT_BUSY_ERROR: &str = "NOTBUSY No scripts in execution right now.";
@@ -85,17 +85,17 @@ impl ScriptControl {
 
 /// A long-running script.
 #[derive(Debug)]
-pub(in crate::node::request) struct BusyScript {
-    pub(in crate::node::request) since: Instant,
-    pub(in crate::node::request) vnodes: BusyVnodes,
+pub(in crate::request) struct BusyScript {
+    pub(in crate::request) since: Instant,
+    pub(in crate::request) vnodes: BusyVnodes,
     /// For a function, the request that called it: FCALL, its name, and so on.
-    pub(in crate::node::request) function: Option<Vec<Vec<u8>>>,
-    pub(in crate::node::request) state: Mutex<KillState>,
+    pub(in crate::request) function: Option<Vec<Vec<u8>>>,
+    pub(in crate::request) state: Mutex<KillState>,
 }
 
 /// Whether a script has written or was killed. Whichever comes first excludes the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node::request) enum KillState {
+pub(in crate::request) enum KillState {
     Killable,
     Written,
     Killed,
@@ -103,7 +103,7 @@ pub(in crate::node::request) enum KillState {
 
 impl BusyScript {
     /// Records whether the script has written, or is about to. Returns `false` if it was killed.
-    pub(in crate::node::request) fn may_go_on(&self, writes: bool) -> bool {
+    pub(in crate::request) fn may_go_on(&self, writes: bool) -> bool {
         let mut state = self.state.lock();
         if *state != KillState::Killed {
             *state = if writes { KillState::Written } else { KillState::Killable };
@@ -118,7 +118,7 @@ impl BusyScript {
 
 /// The long-running scripts on this node.
 #[derive(Debug, Default)]
-pub(in crate::node::request) struct BusyScripts {
+pub(in crate::request) struct BusyScripts {
     all: Mutex<Vec<Arc<BusyScript>>>,
     /// After this many milliseconds, requests for a script's keys get BUSY instead of waiting; 0:
     /// never.
@@ -127,27 +127,24 @@ pub(in crate::node::request) struct BusyScripts {
 
 /// The state of the script that blocks a request.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node::request) struct BusyStatus {
+pub(in crate::request) struct BusyStatus {
     /// The error for requests that stop waiting.
-    pub(in crate::node::request) error: &'static str,
+    pub(in crate::request) error: &'static str,
     /// Whether the script has run past the busy threshold.
-    pub(in crate::node::request) is_past_threshold: bool,
+    pub(in crate::request) is_past_threshold: bool,
 }
 
 impl BusyScripts {
-    pub(in crate::node::request) fn enter(&self, script: &Arc<BusyScript>) {
+    pub(in crate::request) fn enter(&self, script: &Arc<BusyScript>) {
         self.all.lock().push(script.clone());
     }
 
-    pub(in crate::node::request) fn leave(&self, script: &Arc<BusyScript>) {
+    pub(in crate::request) fn leave(&self, script: &Arc<BusyScript>) {
         self.all.lock().retain(|other| !Arc::ptr_eq(other, script));
     }
 
     /// Finds a long-running script that holds a vnode matching `which`.
-    pub(in crate::node::request) fn find(
-        &self,
-        which: impl Fn(VnodeId) -> bool,
-    ) -> Option<BusyStatus> {
+    pub(in crate::request) fn find(&self, which: impl Fn(VnodeId) -> bool) -> Option<BusyStatus> {
         self.find_script(|script| script.vnodes.lock().iter().any(|&vnode| which(vnode)))
     }
 
@@ -176,7 +173,7 @@ impl BusyScripts {
 }
 
 /// Whether a request runs a script, or the code of a library.
-pub(in crate::node::request) fn is_script(request: &Request<'_>) -> bool {
+pub(in crate::request) fn is_script(request: &Request<'_>) -> bool {
     match request.spec.run {
         ExecKind::Atomic(AtomicCommand::Exec) => {
             let names = [&specs::EVAL, &specs::EVAL_RO, &specs::FCALL, &specs::FCALL_RO];
@@ -192,7 +189,7 @@ pub(in crate::node::request) fn is_script(request: &Request<'_>) -> bool {
 const QUICK_ARGUMENTS_MAX: usize = 10_000;
 
 /// Whether another node may work on a request for long without sending anything.
-pub(in crate::node::request) fn may_be_silent(request: &Request<'_>) -> bool {
+pub(in crate::request) fn may_be_silent(request: &Request<'_>) -> bool {
     let makes = request.spec.flags.has(Flag::BuildsCollection);
     let has_many_keys = request.args.len() > QUICK_ARGUMENTS_MAX && request.is_multi_key();
     makes
@@ -203,7 +200,7 @@ pub(in crate::node::request) fn may_be_silent(request: &Request<'_>) -> bool {
 
 impl Scripting {
     /// The long-running script that a request for these keys must wait for, if any.
-    pub(in crate::node::request) fn busy_script_among<'k>(
+    pub(in crate::request) fn busy_script_among<'k>(
         &self,
         spec: &Spec,
         keys: impl Iterator<Item = &'k [u8]>,
@@ -250,7 +247,7 @@ impl Scripting {
 
     /// Whether a forwarded request may stall all messages from its peer: it is a script not known
     /// to be short.
-    pub(in crate::node::request) fn may_take_long(&self, request: &Request<'_>) -> bool {
+    pub(in crate::request) fn may_take_long(&self, request: &Request<'_>) -> bool {
         use AtomicCommand::{Eval, EvalRo, FCall, FCallRo};
         match request.spec.run {
             ExecKind::Atomic(what @ (Eval | EvalRo | FCall | FCallRo)) => {
@@ -262,7 +259,7 @@ impl Scripting {
 
     /// Whether a request that has `waited` for a script gets BUSY now. One that `can_time_out`, at
     /// its peer or in a quorum round, gets it before that.
-    pub(in crate::node::request) fn must_refuse(
+    pub(in crate::request) fn must_refuse(
         &self,
         blocker: BusyStatus,
         can_time_out: bool,
@@ -273,7 +270,7 @@ impl Scripting {
     }
 
     /// Waits until no script blocks the request, or returns the BUSY error if that takes too long.
-    pub(in crate::node::request) async fn wait_for_busy_scripts(
+    pub(in crate::request) async fn wait_for_busy_scripts(
         &self,
         blocker: impl Fn() -> Option<BusyStatus>,
         is_forwarded: bool,
@@ -293,7 +290,7 @@ impl LocalExecutor {
     /// Whether a long-running script holds the locks of a request; it waits for one that has just
     /// started. For the steps of a quorum round, which cannot be parked.
     #[cold]
-    pub(in crate::node::request) fn is_behind_script(&self, task: VnodeRequest<'_, '_>) -> bool {
+    pub(in crate::request) fn is_behind_script(&self, task: VnodeRequest<'_, '_>) -> bool {
         let (VnodeRequest { request, vnode }, store) = (task, &self.engine.store);
         let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
         self.busy_script_for(request).is_some()
@@ -326,7 +323,7 @@ impl Forwarder {
 
 impl Router {
     /// Runs a control request on this node and writes the reply.
-    pub(crate) fn run_script_control(&self, control: ScriptControl, out: &mut Reply) {
+    pub fn run_script_control(&self, control: ScriptControl, out: &mut Reply) {
         let scripting = &self.local.scripting;
         if matches!(control, ScriptControl::Kill(_)) && scripting.busy_scripts.all.lock().is_empty()
         {
@@ -336,7 +333,7 @@ impl Router {
     }
 
     /// Runs a control request from a peer.
-    pub(in crate::node) fn run_script_control_for_peer(&self, args: &[&[u8]], out: &mut Reply) {
+    pub(crate) fn run_script_control_for_peer(&self, args: &[&[u8]], out: &mut Reply) {
         let named =
             ScriptControl::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
         match named {
@@ -357,7 +354,7 @@ impl Router {
 
     /// Defers a fan-out request until no long-running script holds any of `vnodes`, or answers BUSY
     /// past the threshold. `None` if it can run now.
-    pub(in crate::node::request) fn defer_behind_scripts(
+    pub(in crate::request) fn defer_behind_scripts(
         &self,
         request: &Request<'_>,
         kind: FanOutCommand,

@@ -12,25 +12,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::hash::Digest;
-use crate::command::spec::ExecKind;
-use crate::command::spec::handler::{AtomicCommand, Function, SessionCommand};
-use crate::command::table::{lookup, resolve};
-use crate::command::txn::ScriptScope;
-use crate::coordinator::quorum::QuorumOverride;
-use crate::node::common::batch::{Batch, ReplyTo};
-use crate::node::common::function_cache::{LIBRARIES_KEY, LibraryVersion};
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::script_cache::PeerLookup;
-use crate::node::common::{Request, RequestOutcome, ResolvedCommand, Submitted};
-use crate::node::request::router::Router;
-use crate::resp::reply::{Protocol, Reply};
-use crate::ring::database::Database;
-use crate::runtime::time::Instant;
-use crate::script::libraries::FunctionLibraries;
-use crate::script::library::{FunctionLibrary, parse_library_name};
-use crate::script::source::ScriptSha;
-use crate::value::view::{KeyReader, ValueKind};
+use crate::common::batch::{Batch, ReplyTo};
+use crate::common::function_cache::{LIBRARIES_KEY, LibraryVersion};
+use crate::common::reply_queue::ReplyQueue;
+use crate::common::script_cache::PeerLookup;
+use crate::common::{Request, RequestOutcome, ResolvedCommand, Submitted};
+use crate::request::router::Router;
+use kvorum_base::hash::Digest;
+use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::handler::{AtomicCommand, Function, SessionCommand};
+use kvorum_command::table::{lookup, resolve};
+use kvorum_command::txn::ScriptScope;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_ring::database::Database;
+use kvorum_runtime::error;
+use kvorum_runtime::time::Instant;
+use kvorum_script::libraries::FunctionLibraries;
+use kvorum_script::library::{FunctionLibrary, parse_library_name};
+use kvorum_script::source::ScriptSha;
+use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::TxnExecutor;
 use super::function_library;
@@ -83,7 +84,7 @@ impl Scripting {
     fn load_all(&self, texts: impl Iterator<Item = Bytes>) -> FunctionLibraries {
         let loaded = texts.filter_map(|text| {
             let library = self.load_library(&ScriptSha::of(&text), &text);
-            library.inspect_err(|why| tracing::error!("cannot load a function library: {why}")).ok()
+            library.inspect_err(|why| error!("cannot load a function library: {why}")).ok()
         });
         let libraries: FunctionLibraries = loaded.collect();
         self.libraries.set_library_count(libraries.iter().len());
@@ -205,7 +206,7 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs FUNCTION: `kv.function 1 key FUNCTION LOAD …`.
-    pub(in crate::node::request) fn function(&mut self, args: &[&[u8]], out: &mut Reply) {
+    pub(in crate::request) fn function(&mut self, args: &[&[u8]], out: &mut Reply) {
         let requested = args.get(3..).unwrap_or_default();
         let what = match resolve(requested).map(|spec| spec.run) {
             Ok(ExecKind::Session(SessionCommand::Function(what)))
@@ -282,7 +283,7 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs a function: `kv.fcall number key … digest text name database databases arg …`.
-    pub(in crate::node::request) fn fcall(
+    pub(in crate::request) fn fcall(
         &mut self,
         what: AtomicCommand,
         args: &[&[u8]],

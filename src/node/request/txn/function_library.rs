@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::command::args::glob;
-use crate::command::spec::error::subcommand_syntax_error;
-use crate::command::spec::handler::Function;
-use crate::command::spec::parse::is_keyword;
-use crate::resp::reply::Reply;
-use crate::script::engine::ScriptEngine;
-use crate::script::libraries::{FunctionLibraries, RestorePolicy};
+use kvorum_command::args::glob;
+use kvorum_command::spec::error::subcommand_syntax_error;
+use kvorum_command::spec::handler::Function;
+use kvorum_command::spec::parse::is_keyword;
+use kvorum_resp::reply::Reply;
+use kvorum_script::engine::ScriptEngine;
+use kvorum_script::libraries::{FunctionLibraries, RestorePolicy};
 
 /// Runs FUNCTION and writes its reply. `args` includes the command and subcommand names. The caller
 /// handles queries about the running function.
@@ -46,7 +46,7 @@ pub fn run(
 }
 
 /// Runs a read-only subcommand.
-pub(crate) fn query(
+pub fn query(
     subcommand: Function,
     libraries: &FunctionLibraries,
     args: &[&[u8]],
@@ -136,7 +136,7 @@ fn list(libraries: &FunctionLibraries, args: &[&[u8]], reply: &mut Reply) -> Res
 
 /// A function that is running.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct RunningFunction {
+pub struct RunningFunction {
     /// Its name.
     pub name: Vec<u8>,
     /// The request that called it.
@@ -146,11 +146,7 @@ pub(crate) struct RunningFunction {
 }
 
 /// Writes the reply of FUNCTION STATS.
-pub(crate) fn stats(
-    libraries: &FunctionLibraries,
-    running: Option<&RunningFunction>,
-    reply: &mut Reply,
-) {
+pub fn stats(libraries: &FunctionLibraries, running: Option<&RunningFunction>, reply: &mut Reply) {
     reply.map(2);
     reply.bulk(b"running_script");
     match running {

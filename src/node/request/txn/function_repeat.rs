@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 
-use crate::base::id::MemberIndex;
-use crate::base::time::UnixMs;
-use crate::runtime::lock::Mutex;
-use crate::script::libraries::FunctionLibraries;
-use crate::script::source::ScriptSha;
+use kvorum_base::id::MemberIndex;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
+use kvorum_script::libraries::FunctionLibraries;
+use kvorum_script::source::ScriptSha;
 
 /// How long a change is remembered. A client asks the nodes one after another.
 const REMEMBER_MS: u64 = 10_000;

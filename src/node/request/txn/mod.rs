@@ -1,4 +1,4 @@
-//! Transaction execution: several commands that run atomically ([`crate::command::txn`]).
+//! Transaction execution: several commands that run atomically ([`kvorum_command::txn`]).
 //!
 //! ```text
 //!  cold values? ─► load, start again
@@ -10,60 +10,61 @@
 //! never rolled back.
 
 pub(super) mod all_keys;
-pub(crate) mod busy_script;
+pub mod busy_script;
 pub(super) mod function;
 pub mod function_library;
 mod function_repeat;
 mod part;
 pub(super) mod publish;
-pub(crate) mod script;
+pub mod script;
 
 use std::time::Duration;
 
 use script::ScriptArgs;
 use smallvec::SmallVec;
 
-use crate::base::events::EventClass;
-use crate::base::hash::Digest;
-use crate::base::id::{MemberIndex, Slot, VnodeId};
-use crate::base::limits::PEER_FRAME_SIZE_MAX;
-use crate::base::time::UnixMs;
-use crate::command::key::sort::{has_cross_slot_pattern, has_key_patterns};
-use crate::command::spec::error::CROSS_RING_ERROR;
-use crate::command::spec::event::KeyMutation;
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{AtomicCommand, SessionCommand};
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::{lookup_internal, lookup_spec};
-use crate::command::txn::{self, TxnBuilder, TxnStep};
-use crate::coordinator::quorum::Quorum;
-use crate::linear::txn::slots::SlotSet;
-use crate::node::common::batch::{Batch, TakeReplyTo};
-use crate::node::common::command_trace::SlowCommand;
-use crate::node::common::hit_stats::{CountingViews, HitStats};
-use crate::node::common::publish_batch::PendingMessage;
-use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::node::common::{
+use crate::common::batch::{Batch, TakeReplyTo};
+use crate::common::command_trace::SlowCommand;
+use crate::common::hit_stats::{CountingViews, HitStats};
+use crate::common::publish_batch::PendingMessage;
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::common::{
     ColdKeys, LocatedKey, Request, RequestOutcome, ResolvedCommand, VnodeRequest, keys_of,
     locked_out, reply_error,
 };
-use crate::node::engine::WriteError;
-use crate::node::request::local::LocalExecutor;
-use crate::peer::message::{ForwardMode, FwdStatus};
-use crate::resp::reply::Reply;
-use crate::ring::keyspace_ring::Ring;
-use crate::ring::slot::slot_of;
-use crate::runtime::lock::MutexGuard;
-use crate::runtime::task::block_in_place;
-use crate::runtime::time::Instant;
-use crate::script::source::ScriptSource;
-use crate::storage::store::cold_read::Tier;
-use crate::storage::store::no_touch::TouchGuard;
-use crate::storage::store::txn::TxnGuard;
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::apply::ApplyError;
-use crate::value::mutation::Mutation;
-use crate::value::view::KeyReader;
+use crate::engine::WriteError;
+use crate::request::local::LocalExecutor;
+use kvorum_base::events::EventClass;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::{MemberIndex, Slot, VnodeId};
+use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
+use kvorum_base::time::UnixMs;
+use kvorum_base::unlikely;
+use kvorum_command::key::sort::{has_cross_slot_pattern, has_key_patterns};
+use kvorum_command::spec::error::CROSS_RING_ERROR;
+use kvorum_command::spec::event::KeyMutation;
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{AtomicCommand, SessionCommand};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::{lookup_internal, lookup_spec};
+use kvorum_command::txn::{self, TxnBuilder, TxnStep};
+use kvorum_coordinator::quorum::Quorum;
+use kvorum_linear::txn::slots::SlotSet;
+use kvorum_peer::message::{ForwardMode, FwdStatus};
+use kvorum_resp::reply::Reply;
+use kvorum_ring::keyspace_ring::Ring;
+use kvorum_ring::slot::slot_of;
+use kvorum_runtime::lock::MutexGuard;
+use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::time::Instant;
+use kvorum_script::source::ScriptSource;
+use kvorum_storage::store::cold_read::Tier;
+use kvorum_storage::store::no_touch::TouchGuard;
+use kvorum_storage::store::txn::TxnGuard;
+use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::apply::ApplyError;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::view::KeyReader;
 
 use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
@@ -116,12 +117,14 @@ pub(super) struct TxnExecutor<'r, 'u> {
 }
 
 /// What a transaction runs.
-pub(crate) enum TxnBody<'a> {
+pub enum TxnBody<'a> {
     /// Its request, which is an encoded transaction or one command.
     Request,
     /// The commands of an EXEC, unless a watched key has changed.
+    #[expect(missing_docs, reason = "the variant explains its fields")]
     Commands { watched: &'a [(Vec<u8>, Digest)], commands: &'a [ResolvedCommand<'a>] },
     /// A script.
+    #[expect(missing_docs, reason = "the variant explains its fields")]
     Script { source: &'a ScriptSource, parts: ScriptArgs<'a> },
 }
 
@@ -144,7 +147,7 @@ const SEARCHED_KEYS_MAX: usize = 16;
 
 impl LocalExecutor {
     /// Whether one node coordinates all keys, so that any of them can be changed atomically.
-    pub(crate) fn is_together(&self) -> bool {
+    pub fn is_together(&self) -> bool {
         self.cluster.routes.is_together() && !self.cluster.key_placement().uses_keyspace_rings()
     }
 
@@ -201,7 +204,7 @@ impl LocalExecutor {
 
     /// The vnode by which a request is routed, or `None` if it has no keys. `Err` says why its keys
     /// cannot be combined.
-    pub(in crate::node) fn routing_vnode(
+    pub(crate) fn routing_vnode(
         &self,
         request: &Request<'_>,
     ) -> Result<Option<VnodeId>, &'static str> {
@@ -226,10 +229,7 @@ impl LocalExecutor {
 
     /// Waits until no transaction that may touch any key is running, if there are several vnodes:
     /// only one task at a time may hold one vnode while it waits for another.
-    pub(in crate::node) fn lock_exclusive_if_multi(
-        &self,
-        vnodes: &[VnodeId],
-    ) -> Option<MutexGuard<'_, ()>> {
+    pub(crate) fn lock_exclusive_if_multi(&self, vnodes: &[VnodeId]) -> Option<MutexGuard<'_, ()>> {
         (vnodes.len() > 1).then(|| self.engine.store.lock(&self.exclusive_txn))
     }
 
@@ -256,7 +256,7 @@ impl LocalExecutor {
     #[inline(never)]
     pub(super) fn refresh_clocks(&self, batch: &mut Batch) {
         if self.scope.is_none() {
-            batch.now = batch.now.max(crate::node::common::clock::now());
+            batch.now = batch.now.max(crate::common::clock::now());
             batch.monotonic = self.cluster.monotonic_now();
         }
     }
@@ -846,7 +846,7 @@ impl TxnExecutor<'_, '_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::reply::Protocol;
+    use kvorum_resp::reply::Protocol;
 
     #[test]
     fn txn_is_read_only_unless_it_writes_publishes_or_is_a_shards_part() {

@@ -1,22 +1,22 @@
-//! Runs one shard's part of a [request across shards](crate::node::request::shard), as a
+//! Runs one shard's part of a [request across shards](crate::request::shard), as a
 //! transaction whose first two steps are a header and the copies of other shards' keys.
 
-use crate::base::events::EventClass;
-use crate::base::hash::Digest;
-use crate::base::time::UnixMs;
-use crate::command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
-use crate::command::table::lookup_internal;
-use crate::command::txn::copy::{KeyCopies, decode_copies};
-use crate::command::txn::{TxnRequest, TxnStep};
-use crate::linear::txn::message::{PartHeader, PartOp, PartReply, PartStatus};
-use crate::linear::txn::table::{FieldChange, decision_field, stored_decision};
-use crate::node::common::{LocatedKey, Request, ResolvedCommand};
-use crate::node::request::group::slot_locks::wanted_slots;
-use crate::node::request::invoke::Invocation;
-use crate::node::request::write::replace_reply;
-use crate::resp::reply::Reply;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::view::{KeyReader, ValueKind};
+use crate::common::{LocatedKey, Request, ResolvedCommand};
+use crate::request::group::slot_locks::wanted_slots;
+use crate::request::invoke::Invocation;
+use crate::request::write::replace_reply;
+use kvorum_base::events::EventClass;
+use kvorum_base::hash::Digest;
+use kvorum_base::time::UnixMs;
+use kvorum_command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
+use kvorum_command::table::lookup_internal;
+use kvorum_command::txn::copy::{KeyCopies, decode_copies};
+use kvorum_command::txn::{TxnRequest, TxnStep};
+use kvorum_linear::txn::message::{PartHeader, PartOp, PartReply, PartStatus};
+use kvorum_linear::txn::table::{FieldChange, decision_field, stored_decision};
+use kvorum_resp::reply::Reply;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::{CROSSSLOT, TxnExecutor, watch_digest};
 

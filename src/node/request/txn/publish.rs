@@ -8,20 +8,20 @@
 //! They return to the client's node and are published from there, so they stay in order with the
 //! client's own PUBLISH commands. As for those, the reply waits for the subscribers' nodes.
 
-use crate::command::spec::handler::Pubsub;
-use crate::node::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::node::common::publish_batch::{ChannelKind, PendingMessage};
-use crate::node::common::reply_queue::ReplyBytes;
-use crate::node::common::{DONE, RequestOutcome};
-use crate::node::request::local::LocalExecutor;
-use crate::peer::message::FwdStatus;
-use crate::resp::reply::Reply;
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
+use crate::common::publish_batch::{ChannelKind, PendingMessage};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::{DONE, RequestOutcome};
+use crate::request::local::LocalExecutor;
+use kvorum_command::spec::handler::Pubsub;
+use kvorum_peer::message::FwdStatus;
+use kvorum_resp::reply::Reply;
 
 use super::TxnExecutor;
 
 impl LocalExecutor {
     /// Wraps `reply_to` so that the last transaction's messages are published before its reply.
-    pub(in crate::node::request) fn attach_publishes(
+    pub(in crate::request) fn attach_publishes(
         &self,
         batch: &mut Batch,
         reply_to: ReplyTo,
@@ -31,7 +31,7 @@ impl LocalExecutor {
 
     /// The same for any messages.
     #[inline]
-    pub(in crate::node::request) fn with_messages(
+    pub(in crate::request) fn with_messages(
         &self,
         messages: Vec<PendingMessage>,
         reply_to: ReplyTo,
@@ -44,7 +44,7 @@ impl LocalExecutor {
     }
 
     /// Completes a request whose reply starts at `mark` in `out` and needs no acknowledgements.
-    pub(in crate::node::request) fn finish_reply(
+    pub(in crate::request) fn finish_reply(
         &self,
         batch: &mut Batch,
         mark: usize,
@@ -64,7 +64,7 @@ impl LocalExecutor {
 
 impl TxnExecutor<'_, '_> {
     /// Queues a message, or runs a PUBSUB subcommand.
-    pub(in crate::node::request) fn pubsub(
+    pub(in crate::request) fn pubsub(
         &mut self,
         subcommand: Pubsub,
         args: &[&[u8]],

@@ -13,44 +13,45 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use crate::base::hash::Digest;
-use crate::command::acl::selector::RuleOptions;
-use crate::command::acl::user::User;
-use crate::command::args::blocking::parse_timeout_ms;
-use crate::command::key::database::{KeyRewrite, is_stored_verbatim, parse_db_index};
-use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
-use crate::command::spec::parse::parse_i64;
-use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::error::LookupError;
-use crate::command::table::resolve;
-use crate::command::txn::{ScriptScope, specs};
-use crate::node::access::script_denial::ScriptDenial;
-use crate::node::cluster::Cluster;
-use crate::node::common::ResolvedCommand;
-use crate::node::common::batch::Batch;
-use crate::node::common::function_cache::FunctionCache;
-use crate::node::common::publish_batch::PendingMessage;
-use crate::node::common::reply_queue::ReplyQueue;
-use crate::node::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
-use crate::node::engine::Engine;
-use crate::node::request::forward::Forwarder;
-use crate::resp::reply::Reply;
-use crate::ring::database::{Database, name_of};
-use crate::runtime::cpu_timer::CpuTimer;
-use crate::runtime::host;
-use crate::runtime::lock::Mutex;
-use crate::runtime::task::StarvationProbe;
-use crate::runtime::time::{Instant, unix_time};
-use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
-use crate::script::flags::RunConditions;
-use crate::script::host::{
+use crate::access::script_denial::ScriptDenial;
+use crate::cluster::Cluster;
+use crate::common::ResolvedCommand;
+use crate::common::batch::Batch;
+use crate::common::function_cache::FunctionCache;
+use crate::common::publish_batch::PendingMessage;
+use crate::common::reply_queue::ReplyQueue;
+use crate::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
+use crate::engine::Engine;
+use crate::request::forward::Forwarder;
+use kvorum_base::hash::Digest;
+use kvorum_command::acl::selector::RuleOptions;
+use kvorum_command::acl::user::User;
+use kvorum_command::args::blocking::parse_timeout_ms;
+use kvorum_command::key::database::{KeyRewrite, is_stored_verbatim, parse_db_index};
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::handler::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
+use kvorum_command::spec::parse::parse_i64;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::table::error::LookupError;
+use kvorum_command::table::resolve;
+use kvorum_command::txn::{ScriptScope, specs};
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::{Database, name_of};
+use kvorum_runtime::cpu_timer::CpuTimer;
+use kvorum_runtime::host;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::StarvationProbe;
+use kvorum_runtime::time::{Instant, unix_time};
+use kvorum_runtime::{debug, info, warn};
+use kvorum_script::engine::{Options, ScriptEngine, ScriptRequest};
+use kvorum_script::flags::RunConditions;
+use kvorum_script::host::{
     CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
 };
-use crate::script::libraries::FunctionLibraries;
-use crate::script::poll_hook::request_poll;
-use crate::script::source::{ScriptSha, ScriptSource};
-use crate::value::number::parse_strict_integer;
+use kvorum_script::libraries::FunctionLibraries;
+use kvorum_script::poll_hook::request_poll;
+use kvorum_script::source::{ScriptSha, ScriptSource};
+use kvorum_value::number::parse_strict_integer;
 
 use super::TxnExecutor;
 use super::busy_script::{BusyScript, BusyScripts, KillState};
@@ -88,7 +89,7 @@ fn start_poll_timer() -> Option<CpuTimer> {
     // SAFETY: `request_poll` is async-signal-safe, and makes no system call.
     let started = unsafe { CpuTimer::start(POLL_TIMER_INTERVAL, request_poll) };
     let warn = |why: &_| {
-        tracing::warn!(%why, "cannot start a timer; slow scripts may be late to notice SCRIPT KILL");
+        warn!(%why, "cannot start a timer; slow scripts may be late to notice SCRIPT KILL");
     };
     started.inspect_err(warn).ok()
 }
@@ -114,7 +115,7 @@ pub struct Scripting {
 }
 
 impl Scripting {
-    pub(in crate::node::request) fn new(
+    pub(in crate::request) fn new(
         engine: &Arc<Engine>,
         cluster: &Arc<Cluster>,
         request_timeout_ms: u32,
@@ -133,7 +134,7 @@ impl Scripting {
     }
 
     /// The same caches and running scripts, for the executor of a group.
-    pub(in crate::node::request) fn for_group(
+    pub(in crate::request) fn for_group(
         &self,
         engine: &Arc<Engine>,
         cluster: &Arc<Cluster>,
@@ -153,10 +154,7 @@ impl Scripting {
     }
 
     /// Runs `act` with this thread's Lua engine.
-    pub(in crate::node::request) fn with_engine<T>(
-        &self,
-        act: impl FnOnce(&mut ScriptEngine) -> T,
-    ) -> T {
+    pub(in crate::request) fn with_engine<T>(&self, act: impl FnOnce(&mut ScriptEngine) -> T) -> T {
         let memory_max = self.engine.script_memory_limit(MEMORY_MAX);
         ENGINE.with_borrow_mut(|engine| {
             if engine.as_ref().is_none_or(|engine| engine.memory_max() != memory_max) {
@@ -179,7 +177,7 @@ impl Scripting {
     }
 
     /// Answers a peer's request for a script.
-    pub(in crate::node) fn reply_with_script(&self, args: &[&[u8]], out: &mut Reply) {
+    pub(crate) fn reply_with_script(&self, args: &[&[u8]], out: &mut Reply) {
         let digest = args.get(1).and_then(|digest| ScriptSha::parse(digest));
         match digest.and_then(|digest| self.scripts.get(&digest)) {
             Some(script) => out.bulk(&script.text),
@@ -231,13 +229,15 @@ struct ScriptHost<'h, 'r, 'u> {
 }
 
 /// A script's keys and arguments.
-pub(crate) struct ScriptArgs<'a> {
+pub struct ScriptArgs<'a> {
     /// The keys, by their stored names.
-    pub(crate) keys: &'a [&'a [u8]],
-    pub(crate) args: &'a [&'a [u8]],
-    pub(crate) scope: ScriptScope<'a>,
+    pub keys: &'a [&'a [u8]],
+    /// The script's arguments.
+    pub args: &'a [&'a [u8]],
+    /// What the script may access.
+    pub scope: ScriptScope<'a>,
     /// The function's name, for FCALL.
-    pub(crate) function: Option<&'a [u8]>,
+    pub function: Option<&'a [u8]>,
 }
 
 /// The arguments of a request.
@@ -245,7 +245,7 @@ type ArgSlice<'a> = &'a [&'a [u8]];
 
 impl ScriptArgs<'_> {
     /// Splits a script's transaction into its keys and the remaining arguments.
-    pub(in crate::node::request) fn split<'a>(
+    pub(in crate::request) fn split<'a>(
         args: ArgSlice<'a>,
     ) -> Option<(ArgSlice<'a>, ArgSlice<'a>)> {
         args[2..].split_at_checked(usize::try_from(parse_strict_integer(args[1])?).ok()?)
@@ -268,7 +268,7 @@ impl ScriptArgs<'_> {
 
 impl TxnExecutor<'_, '_> {
     /// Runs a script, a function or FUNCTION.
-    pub(in crate::node::request) fn run_scripting_command(
+    pub(in crate::request) fn run_scripting_command(
         &mut self,
         what: AtomicCommand,
         args: &[&[u8]],
@@ -325,7 +325,7 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Sets up the host for a script with these arguments, and calls `run`.
-    pub(in crate::node::request) fn run_script(
+    pub(in crate::request) fn run_script(
         &mut self,
         parts: &ScriptArgs<'_>,
         is_read_only: bool,
@@ -604,10 +604,10 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         let text = String::from_utf8_lossy(text);
         match level {
             ScriptLogLevel::Debug | ScriptLogLevel::Verbose => {
-                tracing::debug!("script log: {text}")
+                debug!("script log: {text}")
             }
-            ScriptLogLevel::Notice => tracing::info!("script log: {text}"),
-            ScriptLogLevel::Warning => tracing::warn!("script log: {text}"),
+            ScriptLogLevel::Notice => info!("script log: {text}"),
+            ScriptLogLevel::Warning => warn!("script log: {text}"),
         }
     }
 }

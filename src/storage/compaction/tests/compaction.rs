@@ -10,29 +10,29 @@ use std::time::Duration;
 use bytes::BytesMut;
 use proptest::prelude::*;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, VnodeId};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::runtime::time::Instant;
-use crate::storage::load::{RecoveryProgress, recover};
-use crate::storage::log::compaction_policy::{
+use crate::load::{RecoveryProgress, recover};
+use crate::log::compaction_policy::{
     LaneBytes, SEGMENT_SIZE_DEFAULT, dead_percent_within, lane_size_min, segment_size,
     smoothed_live_bytes,
 };
-use crate::storage::log::disk::{Disk, RealDisk};
-use crate::storage::log::segment::{lane_dir, segment_name};
-use crate::storage::log::tests::sim_disk::{PowerCut, SimDisk};
-use crate::storage::log::{Log, LogLayout, Options};
-use crate::storage::node_state::LastShutdown;
-use crate::storage::store::Store;
-use crate::storage::store::merge::MergeOutcome;
-use crate::value::compressed::PackedBytes;
-use crate::value::mutation::{Amount, Expire, Mutation};
-use crate::value::plain_string::PlainString;
-use crate::value::record::{Record, encode_plain};
+use crate::log::disk::{Disk, RealDisk};
+use crate::log::segment::{lane_dir, segment_name};
+use crate::log::tests::sim_disk::{PowerCut, SimDisk};
+use crate::log::{Log, LogLayout, Options};
+use crate::node_state::LastShutdown;
+use crate::store::Store;
+use crate::store::merge::MergeOutcome;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_runtime::time::Instant;
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::mutation::{Amount, Expire, Mutation};
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::{Record, encode_plain};
 
-use crate::storage::compaction::{
+use crate::compaction::{
     CompactionHandle, CompactionStatus, CompactionStep, Compactor, compaction_loop,
 };
 
@@ -279,28 +279,28 @@ proptest! {
 
 // ---- compactor ----
 
-pub(in crate::storage) const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 5 };
-pub(in crate::storage) const SEED: HashSeed = HashSeed(7);
-pub(in crate::storage) const NOW: UnixMs = UnixMs(1_700_000_000_000);
-pub(in crate::storage::compaction) const ACTOR: Actor = Actor(1 << 16);
+pub(crate) const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 5 };
+pub(crate) const SEED: HashSeed = HashSeed(7);
+pub(crate) const NOW: UnixMs = UnixMs(1_700_000_000_000);
+pub(in crate::compaction) const ACTOR: Actor = Actor(1 << 16);
 const OTHER: Actor = Actor(2 << 16);
-pub(in crate::storage) const UNREPLICATED: VnodeId = VnodeId(6);
+pub(crate) const UNREPLICATED: VnodeId = VnodeId(6);
 
 /// A store, its log and a compactor, recovered from a disk.
-pub(in crate::storage) struct StoreFixture {
-    pub(in crate::storage) log: Arc<Log>,
-    pub(in crate::storage) store: Arc<Store>,
-    pub(in crate::storage) shared: Arc<CompactionHandle>,
-    pub(in crate::storage) compactor: Compactor,
+pub(crate) struct StoreFixture {
+    pub(crate) log: Arc<Log>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) shared: Arc<CompactionHandle>,
+    pub(crate) compactor: Compactor,
 }
 
 impl StoreFixture {
-    pub(in crate::storage) fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<StoreFixture> {
+    pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<StoreFixture> {
         StoreFixture::open_with_budget(disk, dir, 0)
     }
 
     /// Opens the store with a memory budget in bytes.
-    pub(in crate::storage::compaction) fn open_with_budget(
+    pub(in crate::compaction) fn open_with_budget(
         disk: Arc<dyn Disk>,
         dir: &Path,
         budget: u64,
@@ -320,7 +320,7 @@ impl StoreFixture {
         Ok(StoreFixture { log, store, shared, compactor })
     }
 
-    pub(in crate::storage) fn apply(&self, key: &[u8], change: &Mutation<'_>) {
+    pub(crate) fn apply(&self, key: &[u8], change: &Mutation<'_>) {
         let vnode = vnode_of(key);
         self.store.write(vnode, NOW, |keys| {
             if keys.needs_load(key, change) {
@@ -331,13 +331,13 @@ impl StoreFixture {
         });
     }
 
-    pub(in crate::storage) fn put(&self, key: &str, value: &str) {
+    pub(crate) fn put(&self, key: &str, value: &str) {
         let value = Cow::Borrowed(value.as_bytes());
         self.apply(key.as_bytes(), &Mutation::Put { value, expire: Expire::Clear });
     }
 
     /// All stored records, including cold ones.
-    pub(in crate::storage) fn state(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    pub(crate) fn state(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let mut state = BTreeMap::new();
         for vnode in (0..LAYOUT.vnodes).map(VnodeId) {
             let visit =
@@ -352,7 +352,7 @@ impl StoreFixture {
     }
 
     /// Applies a random mix of operations.
-    pub(in crate::storage) fn write_random_ops(&self, seed: u64, steps: usize) {
+    pub(crate) fn write_random_ops(&self, seed: u64, steps: usize) {
         let mut rng = fastrand::Rng::with_seed(seed);
         for step in 0..steps {
             let key = format!("key:{}", rng.u8(..40)).into_bytes();
@@ -395,7 +395,7 @@ impl StoreFixture {
     }
 
     /// Compacts until there is nothing to do.
-    pub(in crate::storage) fn run(&mut self) {
+    pub(crate) fn run(&mut self) {
         for _ in 0..100_000 {
             match self.compactor.step() {
                 CompactionStep::Idle => return,
@@ -408,7 +408,7 @@ impl StoreFixture {
 
     /// Compacts until idle, failing one fsync while moved frames are not yet durable. Returns
     /// whether the failure was injected.
-    pub(in crate::storage::compaction) fn run_with_failed_sync(&mut self, disk: &SimDisk) -> bool {
+    pub(in crate::compaction) fn run_with_failed_sync(&mut self, disk: &SimDisk) -> bool {
         let mut failed = false;
         for _ in 0..100_000 {
             if !failed && self.shared.status().moved > 0 {
@@ -425,11 +425,11 @@ impl StoreFixture {
     }
 
     /// How many keys are cold.
-    pub(in crate::storage::compaction) fn cold_count(&self) -> usize {
+    pub(in crate::compaction) fn cold_count(&self) -> usize {
         (0..LAYOUT.vnodes).map(|vnode| self.store.counts(VnodeId(vnode)).cold).sum()
     }
 
-    pub(in crate::storage::compaction) fn sealed(&self) -> Vec<(usize, u32)> {
+    pub(in crate::compaction) fn sealed(&self) -> Vec<(usize, u32)> {
         let lanes = 0..self.log.lanes();
         let of =
             |lane| self.log.segments(lane).into_iter().map(move |segment| (lane, segment.number));
@@ -437,15 +437,15 @@ impl StoreFixture {
     }
 }
 
-pub(in crate::storage) fn vnode_of(key: &[u8]) -> VnodeId {
+pub(crate) fn vnode_of(key: &[u8]) -> VnodeId {
     VnodeId((SEED.hash_key(key) % u64::from(LAYOUT.vnodes)) as u16)
 }
 
-pub(in crate::storage) fn log_dir() -> &'static Path {
+pub(crate) fn log_dir() -> &'static Path {
     Path::new("/node/log")
 }
 
-pub(in crate::storage::compaction) fn path_of((lane, number): (usize, u32)) -> PathBuf {
+pub(in crate::compaction) fn path_of((lane, number): (usize, u32)) -> PathBuf {
     log_dir().join(lane_dir(lane as u16)).join(segment_name(number))
 }
 
@@ -457,7 +457,7 @@ fn populated_fixture(disk: &SimDisk, seed: u64) -> StoreFixture {
 }
 
 /// Writes incompressible values that are long enough to be spilled to disk.
-pub(in crate::storage) fn write_large_values(rig: &StoreFixture, seed: u64, steps: usize) {
+pub(crate) fn write_large_values(rig: &StoreFixture, seed: u64, steps: usize) {
     let mut rng = fastrand::Rng::with_seed(seed);
     for _ in 0..steps {
         let value: Vec<u8> = (0..rng.usize(100..600)).map(|_| rng.u8(..)).collect();
@@ -529,7 +529,7 @@ fn power_cut_during_compaction_loses_nothing() {
 
 /// Cuts the power at every write and fsync of a compaction, with concurrent writes. Returns the
 /// number of cuts.
-pub(in crate::storage::compaction) fn cut_power_at_every_io(
+pub(in crate::compaction) fn cut_power_at_every_io(
     disk: &SimDisk,
     begin: impl Fn(&mut StoreFixture),
 ) -> u32 {
@@ -580,7 +580,7 @@ pub(in crate::storage::compaction) fn cut_power_at_every_io(
 }
 
 /// Interleaves compaction and writes. Returns the key of the unacknowledged write, if any.
-pub(in crate::storage::compaction) fn compact_under_writes(
+pub(in crate::compaction) fn compact_under_writes(
     rig: &mut StoreFixture,
     disk: &SimDisk,
     acknowledged: &mut BTreeMap<Vec<u8>, Vec<u8>>,
@@ -701,7 +701,7 @@ fn failed_sync_restarts_segment_scan() {
 }
 
 /// Reopens a log in which a failed fsync has left a hole.
-pub(in crate::storage::compaction) fn reopen_after_failed_sync(disk: SimDisk) -> StoreFixture {
+pub(in crate::compaction) fn reopen_after_failed_sync(disk: SimDisk) -> StoreFixture {
     let log = Log::open(
         Arc::new(disk),
         log_dir().to_owned(),

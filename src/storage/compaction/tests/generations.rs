@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 
-use crate::base::id::VnodeId;
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::view::{KeyReader, ValueKind};
+use crate::log::tests::sim_disk::SimDisk;
+use kvorum_base::id::VnodeId;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::compaction::{
     ACTOR, LAYOUT, NOW, StoreFixture, log_dir, reopen_after_failed_sync, vnode_of,
 };
-use crate::storage::compaction::{CompactionJob, CompactionStep};
+use crate::compaction::{CompactionJob, CompactionStep};
 
 const KEYS: u32 = 1_500;
 

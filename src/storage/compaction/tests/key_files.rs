@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::VnodeId;
-use crate::storage::load::key_file::{KeyFile, RowContent, key_file_name};
-use crate::storage::log::disk::Disk;
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::scan::ScanItem;
-use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name};
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::storage::log::{Log, Options};
-use crate::storage::store::Store;
-use crate::storage::store::cold_read::{LoadOutcome, ReadMode};
+use crate::load::key_file::{KeyFile, RowContent, key_file_name};
+use crate::log::disk::Disk;
+use crate::log::position::LogPosition;
+use crate::log::scan::ScanItem;
+use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name};
+use crate::log::tests::sim_disk::SimDisk;
+use crate::log::{Log, Options};
+use crate::store::Store;
+use crate::store::cold_read::{LoadOutcome, ReadMode};
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::VnodeId;
 
 use super::compaction::{
     LAYOUT, NOW, SEED, StoreFixture, UNREPLICATED, log_dir, write_large_values,
 };
-use crate::storage::compaction::CompactionStep;
-use crate::storage::compaction::key_files::scan;
+use crate::compaction::CompactionStep;
+use crate::compaction::key_files::scan;
 
 fn key_file_of(log: &Log, lane: usize, number: u32, len: u64) -> Option<KeyFile> {
     let mut head = [0; SEGMENT_HEADER_SIZE];
@@ -80,7 +80,7 @@ fn replay_segment(log: &Arc<Log>, store: &Store, lane: usize, segment: u32, len:
     let mut scan = scan(log, lane, segment, len);
     while let ScanItem::Frame { offset, header, payload } = scan.next(|_| true).unwrap() {
         let position = LogPosition { segment, offset };
-        let replay = |keys: &mut crate::storage::store::vnode_write::VnodeWrite<'_>| {
+        let replay = |keys: &mut crate::store::vnode_write::VnodeWrite<'_>| {
             keys.replay(header.kind, position, payload).unwrap();
         };
         store.write(header.vnode, NOW, replay);

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use crate::base::id::Actor;
-use crate::base::time::UnixMs;
-use crate::storage::log::frame::FrameKind as Frame;
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::prewrite::uncopied_size_min;
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::record::{decode, encode_full_state};
-use crate::value::view::ValueKind;
+use crate::log::frame::FrameKind as Frame;
+use crate::log::position::LogPosition;
+use crate::log::prewrite::uncopied_size_min;
+use crate::log::tests::sim_disk::SimDisk;
+use kvorum_base::id::Actor;
+use kvorum_base::time::UnixMs;
+use kvorum_value::mutation::{Edit, Expire, Mutation};
+use kvorum_value::record::{decode, encode_full_state};
+use kvorum_value::view::ValueKind;
 
 use super::compaction::{StoreFixture, UNREPLICATED, log_dir, vnode_of};
 
@@ -101,7 +101,7 @@ fn concurrently_replaced_collection_is_not_moved() {
             },
             &|rig| {
                 let others =
-                    (0..300).map(|nth| crate::value::element::Element::member(member(nth)));
+                    (0..300).map(|nth| kvorum_value::element::Element::member(member(nth)));
                 rig.apply(key, &Mutation::create(ValueKind::Set, None, others.collect()));
             },
         ];

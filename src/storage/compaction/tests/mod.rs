@@ -1,6 +1,6 @@
 //! Tests of `storage::compaction` that are too long to stand inline.
 
-pub(in crate::storage) mod compaction;
+pub(crate) mod compaction;
 pub(super) mod generations;
 pub(super) mod key_files;
 pub(super) mod large_values;

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::base::id::VnodeId;
-use crate::storage::log::segment::SEGMENT_HEADER_SIZE;
-use crate::storage::log::tests::sim_disk::SimDisk;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::record;
-use crate::value::view::ValueKind;
+use crate::log::segment::SEGMENT_HEADER_SIZE;
+use crate::log::tests::sim_disk::SimDisk;
+use kvorum_base::id::VnodeId;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::record;
+use kvorum_value::view::ValueKind;
 
 use super::compaction::{
     LAYOUT, NOW, StoreFixture, UNREPLICATED, cut_power_at_every_io, log_dir, path_of, vnode_of,
     write_large_values,
 };
-use crate::storage::compaction::CompactionStep;
+use crate::compaction::CompactionStep;
 
 /// A store with two large collections whose log is mostly dead after `steps` operations.
 fn mostly_dead(disk: &SimDisk, seed: u64, steps: usize) -> StoreFixture {

@@ -8,28 +8,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::hash::HashSeed;
-use crate::base::id::{Boot, NodeId};
-use crate::membership::incarnation::{Incarnation, StartHistory};
-use crate::meta::document::TopologyDocument;
-use crate::meta::persistent_state::PersistentState;
-use crate::ring::contract::Contract;
-use crate::ring::member::Member;
-use crate::ring::topology::Topology;
-use crate::storage::load::{RecoveryProgress, recover};
-use crate::storage::log::disk::{Disk, DiskFile, DiskSpace, FileMode, RealDisk};
-use crate::storage::log::segment::{lane_dir, segment_name};
-use crate::storage::log::{Log, Options};
-use crate::storage::node_state::absent_peers::AbsentPeers;
-use crate::storage::node_state::cluster_identity::ClusterIdentity;
-use crate::storage::node_state::state_file::NodeStateFile;
-use crate::storage::node_state::{self, LastShutdown, NodeState};
-use crate::storage::store::Store;
+use crate::load::{RecoveryProgress, recover};
+use crate::log::disk::{Disk, DiskFile, DiskSpace, FileMode, RealDisk};
+use crate::log::segment::{lane_dir, segment_name};
+use crate::log::{Log, Options};
+use crate::node_state::absent_peers::AbsentPeers;
+use crate::node_state::cluster_identity::ClusterIdentity;
+use crate::node_state::state_file::NodeStateFile;
+use crate::node_state::{self, LastShutdown, NodeState};
+use crate::store::Store;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Boot, NodeId};
+use kvorum_membership::incarnation::{Incarnation, StartHistory};
+use kvorum_meta::document::TopologyDocument;
+use kvorum_meta::persistent_state::PersistentState;
+use kvorum_ring::contract::Contract;
+use kvorum_ring::member::Member;
+use kvorum_ring::topology::Topology;
 
 use super::compaction::{LAYOUT, SEED, StoreFixture, write_large_values};
-use crate::storage::compaction::CompactionStep;
-use crate::storage::compaction::snapshot::{BOOT_GAP, SnapshotSummary, replace_snapshot, snapshot};
+use crate::compaction::CompactionStep;
+use crate::compaction::snapshot::{BOOT_GAP, SnapshotSummary, replace_snapshot, snapshot};
 
 const CLAIM: ClusterIdentity = ClusterIdentity { cluster: LAYOUT.cluster, seed: HashSeed(1) };
 

@@ -5,18 +5,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::BytesMut;
 
-use crate::base::id::Actor;
-use crate::base::time::{Hlc, UnixMs};
-use crate::causality::watermark::Watermark;
-use crate::storage::log::tests::sim_disk::{PowerCut, SimDisk};
-use crate::storage::store::dependent_write::PeerFormats;
-use crate::storage::store::merge::MergeOutcome;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::paging::tests::{KINDS, addition, filled, len_of};
-use crate::value::record::{decode, is_dependent};
-use crate::value::string_patch::StringEdit;
-use crate::value::view::ValueKind;
+use crate::log::tests::sim_disk::{PowerCut, SimDisk};
+use crate::store::dependent_write::PeerFormats;
+use crate::store::merge::MergeOutcome;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_causality::watermark::Watermark;
+use kvorum_value::entry::Entry;
+use kvorum_value::fixtures::{KINDS, addition, filled, len_of};
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::record::{decode, is_dependent};
+use kvorum_value::string_patch::StringEdit;
+use kvorum_value::view::ValueKind;
 
 use super::compaction::{NOW, StoreFixture, UNREPLICATED, log_dir, vnode_of};
 
@@ -154,7 +154,7 @@ fn state_from_a_peer_is_merged_with_concurrent_writes_and_logged() {
         add(&rig, kind, 20_000..20_000 + own);
         let mut theirs = Entry::new();
         let edits = Mutation::edit(kind, (0..6_000).map(|nth| addition(kind, nth)));
-        theirs.apply(&edits, crate::base::time::Dot::new(Hlc(5), Actor(7 << 16)), NOW).unwrap();
+        theirs.apply(&edits, kvorum_base::time::Dot::new(Hlc(5), Actor(7 << 16)), NOW).unwrap();
         let merge = || {
             rig.store.merge_in_parts(vnode_of(KEY), KEY, theirs.clone(), &Watermark::NONE).unwrap()
         };
@@ -187,7 +187,7 @@ fn patches_are_logged_small_merged_in_order_and_compressed_at_rest() {
     let [author, replica] = [0, 1].map(|nth| open(&disks[nth], 0));
     let value = vec![b'a'; 50_000].into();
     let first =
-        write(&author, &Mutation::Put { value, expire: crate::value::mutation::Expire::Clear });
+        write(&author, &Mutation::Put { value, expire: kvorum_value::mutation::Expire::Clear });
     let patch = |at: usize| Mutation::Patch(Box::new(StringEdit::at(50_000, at, b"b"[..].into())));
     let [second, third] = [1, 2].map(|at| write(&author, &patch(at)));
     assert!(is_dependent(&second) && second.len() < 100);

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::sim_disk::SimDisk;
-use crate::storage::log::disk::{Disk, RealDisk, reason, trim_all};
+use crate::log::disk::{Disk, RealDisk, reason, trim_all};
 
 fn on_every_disk(test: impl Fn(&dyn Disk, &Path)) {
     let dir = tempfile::tempdir().unwrap();

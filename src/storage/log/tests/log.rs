@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::base::fsync::FsyncPolicy;
-use crate::base::id::VnodeId;
-use crate::base::time::Hlc;
-use crate::runtime::lock::Mutex;
-use crate::runtime::time::Instant;
+use kvorum_base::fsync::FsyncPolicy;
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::Hlc;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::time::Instant;
 
 use super::sim_disk::{PowerCut, SimDisk};
-use crate::storage::log::disk::{Disk, RealDisk};
-use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
-use crate::storage::log::position::LogPosition;
-use crate::storage::log::segment::{
+use crate::log::disk::{Disk, RealDisk};
+use crate::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::log::position::LogPosition;
+use crate::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, read_durable_mark, segment_name,
 };
-use crate::storage::log::syncer::LostRange;
-use crate::storage::log::tail::TailCursor;
-use crate::storage::log::{CommitPoint, Log, LogLayout, Options};
+use crate::log::syncer::LostRange;
+use crate::log::tail::TailCursor;
+use crate::log::{CommitPoint, Log, LogLayout, Options};
 
 const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 77 };
 const MARK_SIZE: usize = HEADER_SIZE + 9;

@@ -22,10 +22,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::runtime::lock::{Mutex, MutexGuard};
-use crate::runtime::{simulator, thread};
-use crate::storage::log::disk::{Disk, DiskFile, DiskSpace, FileMode};
-use crate::support::disk_delay::{DiskDelay, READS, RENAMES, SYNCS, WRITES};
+use crate::log::disk::{Disk, DiskFile, DiskSpace, FileMode};
+use kvorum_runtime::lock::{Mutex, MutexGuard};
+use kvorum_runtime::{simulator, thread};
+
+use super::disk_delay::{DiskDelay, READS, RENAMES, SYNCS, WRITES};
 
 /// The unit of atomic writes.
 const SECTOR: usize = 512;
@@ -36,10 +37,14 @@ const INPUT_OUTPUT: i32 = 5;
 /// When the power fails. Writes (`write_at`, `set_len`) and syncs (of files and directories) are
 /// counted from 1, from the creation of the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PowerCut {
+pub enum PowerCut {
+    /// Before the write with this number.
     BeforeWrite(u64),
+    /// After that write.
     AfterWrite(u64),
+    /// Before the sync with this number.
     BeforeSync(u64),
+    /// After that sync.
     AfterSync(u64),
 }
 
@@ -101,7 +106,7 @@ struct DiskState {
 
 /// An in-memory file system with fault injection. Clones share the same disk.
 #[derive(Clone, Default)]
-pub(crate) struct SimDisk(Arc<Mutex<DiskState>>);
+pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 impl fmt::Debug for SimDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -112,18 +117,20 @@ impl fmt::Debug for SimDisk {
 /// Inspection and fault injection.
 impl SimDisk {
     /// The disk of the simulated machine that the caller runs on.
-    pub(crate) fn of_current_machine() -> SimDisk {
+    pub fn of_current_machine() -> SimDisk {
         let machine = simulator::machine();
         let disk = machine.disk.borrow();
         disk.as_ref().and_then(|disk| disk.downcast_ref()).cloned().expect("the machine has a disk")
     }
 
-    pub(crate) fn set_sync_time(&self, time: Duration) {
+    /// Sets how long a sync takes.
+    pub fn set_sync_time(&self, time: Duration) {
         self.0.lock().sync_time = time;
     }
 
-    pub(crate) fn set_delay(&self, delay: DiskDelay) {
-        self.0.lock().delay = delay;
+    /// Delays these kinds of calls.
+    pub fn set_delay(&self, calls: u8, ms: u32) {
+        self.0.lock().delay = DiskDelay { calls, ms };
     }
 
     /// Blocks for as long as this kind of call is delayed.
@@ -137,54 +144,54 @@ impl SimDisk {
     }
 
     /// Writes so far.
-    pub(crate) fn writes(&self) -> u64 {
+    pub fn writes(&self) -> u64 {
         self.0.lock().writes
     }
 
     /// Syncs so far, of files and directories.
-    pub(crate) fn syncs(&self) -> u64 {
+    pub fn syncs(&self) -> u64 {
         self.0.lock().syncs
     }
 
     /// Whether the power has failed.
-    pub(crate) fn is_off(&self) -> bool {
+    pub fn is_off(&self) -> bool {
         self.0.lock().is_off
     }
 
     /// Schedules a power cut.
-    pub(crate) fn cut_at(&self, cut: PowerCut) {
+    pub fn cut_at(&self, cut: PowerCut) {
         self.0.lock().cut = Some(cut);
     }
 
     /// Limits further allocation to `free` bytes; `None` removes the limit.
-    pub(crate) fn set_space(&self, free: Option<u64>) {
+    pub fn set_space(&self, free: Option<u64>) {
         let mut state = self.0.lock();
         state.space = free.map(|free| state.allocated() + free);
     }
 
     /// Makes writes fail with an I/O error after half their bytes.
-    pub(crate) fn fail_writes(&self, fail: bool) {
+    pub fn fail_writes(&self, fail: bool) {
         self.0.lock().write_fails = fail;
     }
 
     /// Makes reads fail with an I/O error.
-    pub(crate) fn fail_reads(&self, fail: bool) {
+    pub fn fail_reads(&self, fail: bool) {
         self.0.lock().read_fails = fail;
     }
 
     /// Makes the next `count` file syncs fail. Their unsynced writes are dropped, and reads return
     /// the earlier content: the worst that a system may do.
-    pub(crate) fn fail_syncs(&self, count: u32) {
+    pub fn fail_syncs(&self, count: u32) {
         self.0.lock().syncs_to_fail = count;
     }
 
     /// Sets whether `read_if_cached` finds data in the page cache.
-    pub(crate) fn set_cached(&self, cached: bool) {
+    pub fn set_cached(&self, cached: bool) {
         self.0.lock().not_cached = !cached;
     }
 
     /// Flips a bit of a file, in stable storage too.
-    pub(crate) fn flip(&self, path: &Path, bit: u64) {
+    pub fn flip(&self, path: &Path, bit: u64) {
         let mut state = self.0.lock();
         let number = state.file(path).expect("a file with this name");
         let inode = &mut state.inodes[number];
@@ -196,20 +203,20 @@ impl SimDisk {
     }
 
     /// The names of all files.
-    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+    pub fn paths(&self) -> Vec<PathBuf> {
         let state = self.0.lock();
         let files = state.names.iter().filter(|(_, node)| matches!(node, DirEntry::File(_)));
         files.map(|(path, _)| path.clone()).collect()
     }
 
     /// A file's bytes.
-    pub(crate) fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
+    pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.0.lock();
         state.file(path).ok().map(|number| state.inodes[number].live.clone())
     }
 
     /// Replaces a file's bytes, in stable storage too.
-    pub(crate) fn set_bytes(&self, path: &Path, bytes: &[u8]) {
+    pub fn set_bytes(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.0.lock();
         let number = state.file(path).expect("a file with this name");
         state.inodes[number] =
@@ -217,34 +224,34 @@ impl SimDisk {
     }
 
     /// An independent copy of the disk. Open handles stay with the original.
-    pub(crate) fn fork(&self) -> SimDisk {
+    pub fn fork(&self) -> SimDisk {
         let mut state = self.0.lock().clone();
         state.epoch += 1;
         SimDisk(Arc::new(Mutex::new(state)))
     }
 
     /// Makes this disk a copy of `other`. Open handles fail from now on.
-    pub(crate) fn replace_by(&self, other: &SimDisk) {
+    pub fn replace_by(&self, other: &SimDisk) {
         let mut state = self.0.lock();
         *state = DiskState { epoch: state.epoch + 1, ..other.0.lock().clone() };
     }
 
     /// The number of changes to files and directories that are not durable.
-    pub(crate) fn unsynced(&self) -> usize {
+    pub fn unsynced(&self) -> usize {
         let state = self.0.lock();
         let changes: usize = state.inodes.iter().map(|inode| inode.changes.len()).sum();
         changes + state.dir_updates.len()
     }
 
     /// Simulates a process crash: written data is kept.
-    pub(crate) fn process_kill(&self) {
+    pub fn process_kill(&self) {
         self.0.lock().restart();
     }
 
     /// Simulates a power cut and a reboot. Each unsynced write is kept, lost, or torn at sector
     /// boundaries. Of the directory changes, which a file system applies in order, a random prefix
     /// is kept.
-    pub(crate) fn power_cut(&self, seed: u64) {
+    pub fn power_cut(&self, seed: u64) {
         let mut state = self.0.lock();
         let mut rng = fastrand::Rng::with_seed(seed);
         for inode in &mut state.inodes {
@@ -263,7 +270,7 @@ impl SimDisk {
 
     /// Simulates a power cut and a reboot that keep the first `kept` unsynced changes, in the order
     /// in which they were made.
-    pub(crate) fn power_cut_prefix(&self, kept: usize) {
+    pub fn power_cut_prefix(&self, kept: usize) {
         let mut state = self.0.lock();
         let of_bytes = state.inodes.iter().flat_map(|inode| inode.changes.iter());
         let mut ticks: Vec<u64> = of_bytes.map(|(tick, _)| *tick).collect();

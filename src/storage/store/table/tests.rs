@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use crate::storage::log::position::LogPosition;
-use crate::storage::store::shard_pair::LARGE_BUCKETS_MIN;
+use crate::log::position::LogPosition;
+use crate::store::shard_pair::LARGE_BUCKETS_MIN;
 
 use super::*;
 
@@ -81,7 +81,7 @@ fn large_table_keeps_high_load_factor() {
         let tables = VnodeTables::new(64);
         let mut locked = tables.write(VnodeId(vnode_index as u16));
         let table = &mut locked.table_mut();
-        for number in 0..SPLIT_KEYS_MIN as u32 {
+        for number in 0..SPLIT_KEYS_MIN.get() as u32 {
             insert(table, number);
             assert!(
                 table.buckets() <= LARGE_BUCKETS_MIN || 100 * table.len() > 57 * table.buckets()

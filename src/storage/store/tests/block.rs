@@ -2,16 +2,16 @@
 
 use proptest::prelude::*;
 
-use crate::base::hash::Digest;
-use crate::base::id::Actor;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::log::position::LogPosition;
-use crate::value::compressed::PackedBytes;
-use crate::value::plain_string::PlainString;
+use crate::log::position::LogPosition;
+use kvorum_base::hash::Digest;
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::plain_string::PlainString;
 
-use crate::storage::store::block::{Block, ColdEntry, ColdPlain, Encoding};
-use crate::storage::store::footprint::{Footprint, size_class};
-use crate::value::view::ValueKind;
+use crate::store::block::{Block, ColdEntry, ColdPlain, Encoding};
+use crate::store::footprint::{Footprint, size_class};
+use kvorum_value::view::ValueKind;
 
 fn plain_of<'a>(
     hlc: u64,

@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use bytes::BytesMut;
 use proptest::prelude::*;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Hlc, UnixMs};
-use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::record;
-use crate::value::view::{KeyReader, ValueKind};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_value::mutation::{Edit, Expire, Mutation};
+use kvorum_value::record;
+use kvorum_value::view::{KeyReader, ValueKind};
 
-use crate::storage::store::Store;
-use crate::storage::store::expire::ExpireOutcome;
-use crate::storage::store::gc_watermark::SLICE_MS;
-use crate::storage::store::merge::MergeOutcome;
+use crate::store::Store;
+use crate::store::expire::ExpireOutcome;
+use crate::store::gc_watermark::SLICE_MS;
+use crate::store::merge::MergeOutcome;
 
 const VNODE: VnodeId = VnodeId(1);
 
@@ -176,7 +176,7 @@ impl ReplicaPair {
     /// Both replicas know all writes, so the GC watermark rises. The other replica drops expired
     /// keys on its own.
     fn raise_watermark(&mut self) {
-        self.now = (self.now / SLICE_MS + 1) * SLICE_MS;
+        self.now = (self.now / SLICE_MS.get() + 1) * SLICE_MS.get();
         let watermark = Hlc::at(UnixMs(self.now));
         self.now += 1;
         self.collect();

@@ -8,20 +8,20 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::context::CausalContext;
-use crate::ring::database::{Database, flush_marker_scope};
-use crate::value::compressed::PackedBytes;
-use crate::value::mutation::{Edit, Expire, Mutation};
-use crate::value::plain_string::PlainString;
-use crate::value::record::{self, Record};
-use crate::value::view::ValueKind;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::context::CausalContext;
+use kvorum_ring::database::{Database, flush_marker_scope};
+use kvorum_value::compressed::PackedBytes;
+use kvorum_value::mutation::{Edit, Expire, Mutation};
+use kvorum_value::plain_string::PlainString;
+use kvorum_value::record::{self, Record};
+use kvorum_value::view::ValueKind;
 
-use crate::storage::store::Store;
-use crate::storage::store::gc_watermark::SLICE_MS;
-use crate::storage::store::merge::MergeOutcome;
+use crate::store::Store;
+use crate::store::gc_watermark::SLICE_MS;
+use crate::store::merge::MergeOutcome;
 
 const VNODE: VnodeId = VnodeId(1);
 const KEYS: u8 = 6;
@@ -302,7 +302,7 @@ fn run(steps: &[Step], mutant: Mutant) -> Result<(), String> {
         return Err("replicas differ".to_owned());
     }
     // Once all replicas have the markers, they are garbage-collected too.
-    replicas.now = UnixMs((replicas.now.0 / SLICE_MS + 2) * SLICE_MS);
+    replicas.now = UnixMs((replicas.now.0 / SLICE_MS.get() + 2) * SLICE_MS.get());
     for store in &replicas.stores {
         store.write(VNODE, replicas.now, |keys| {
             keys.raise_watermark(Hlc::at(replicas.now));

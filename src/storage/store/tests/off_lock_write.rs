@@ -3,16 +3,16 @@
 
 use bytes::BytesMut;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, VnodeId};
-use crate::base::time::UnixMs;
-use crate::value::element::Element;
-use crate::value::mutation::{Edit, Mutation};
-use crate::value::record;
-use crate::value::view::{KeyReader, ValueKind};
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, VnodeId};
+use kvorum_base::time::UnixMs;
+use kvorum_value::element::Element;
+use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::record;
+use kvorum_value::view::{KeyReader, ValueKind};
 
-use crate::storage::store::Store;
-use crate::storage::store::merge::MergeOutcome;
+use crate::store::Store;
+use crate::store::merge::MergeOutcome;
 
 const VNODE: VnodeId = VnodeId(1);
 const ACTOR: Actor = Actor(3);

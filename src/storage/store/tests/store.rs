@@ -7,20 +7,20 @@ use std::collections::BTreeMap;
 use bytes::BytesMut;
 use proptest::prelude::*;
 
-use crate::anti_entropy::merkle::MerkleTree;
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::watermark::Watermark;
-use crate::ring::database::Database;
-use crate::value::mutation::{Amount, Edit, Expire, Mutation};
-use crate::value::record;
-use crate::value::view::{KeyReader, ValueKind};
+use kvorum_anti_entropy::merkle::MerkleTree;
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::watermark::Watermark;
+use kvorum_ring::database::Database;
+use kvorum_value::mutation::{Amount, Edit, Expire, Mutation};
+use kvorum_value::record;
+use kvorum_value::view::{KeyReader, ValueKind};
 
-use crate::storage::store::key_counts::KeyCounts;
-use crate::storage::store::merge::MergeOutcome;
-use crate::storage::store::vnode_write::VnodeWrite;
-use crate::storage::store::{Store, VnodeCounts};
+use crate::store::key_counts::KeyCounts;
+use crate::store::merge::MergeOutcome;
+use crate::store::vnode_write::VnodeWrite;
+use crate::store::{Store, VnodeCounts};
 
 const VNODE: VnodeId = VnodeId(1);
 const SEED: HashSeed = HashSeed(7);

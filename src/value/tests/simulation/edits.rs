@@ -3,17 +3,17 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crate::base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
 use super::history::{
     ModelValue, ValueOracle, VisibleElement, WrittenValue, kind_of, slot_of, text,
 };
 use super::oracle::{Atom, Facts};
 use super::{Mutant, Simulation, WriteSite};
-use crate::value::element::Element;
-use crate::value::entry::Entry;
-use crate::value::mutation::{Amount, Edit, Mutation};
-use crate::value::view::ValueKind;
+use crate::element::Element;
+use crate::entry::Entry;
+use crate::mutation::{Amount, Edit, Mutation};
+use crate::view::ValueKind;
 
 /// The field and member names in use.
 const NAMES: [&[u8]; 4] = [b"", b"f", b"g", b"long name"];

@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::hash::{Digest, HashSeed};
-use crate::base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 
 use super::oracle::{Atom, Facts};
-use crate::value::collection_view::CollectionView;
-use crate::value::digest::TermHasher;
-use crate::value::element::{self, Element, tag};
-use crate::value::entry::Entry;
-use crate::value::view::ValueKind;
+use crate::collection_view::CollectionView;
+use crate::digest::TermHasher;
+use crate::element::{self, Element, tag};
+use crate::entry::Entry;
+use crate::view::ValueKind;
 
 /// The slot (model identifier) of the named element; empty for a string.
 pub(super) fn slot_of(kind: ValueKind, name: &[u8]) -> Vec<u8> {

@@ -2,10 +2,10 @@
 //!
 //! `PROPTEST_CASES` scales the number of seeds; `scripts/laws.sh` runs many.
 
-use crate::causality::tests::laws::{scaled_case_count, violated_law};
+use kvorum_causality::tests::laws::{scaled_case_count, violated_law};
 
 use super::*;
-use crate::value::collection_view::CollectionView;
+use crate::collection_view::CollectionView;
 
 const FAMILIES: [ValueKind; 5] =
     [ValueKind::String, ValueKind::Hash, ValueKind::Set, ValueKind::Zset, ValueKind::List];

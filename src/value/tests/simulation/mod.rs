@@ -21,30 +21,30 @@ mod strings;
 
 use std::collections::BTreeSet;
 
-use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, Boot, NodeId};
-use crate::base::rng::SplitMix64;
-use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::causality::context::CausalContext;
-use crate::value::editor::Editor;
-use crate::value::editor::tests::assert_same_by_editor;
+use crate::editor::Editor;
+use crate::fixtures::assert_same_by_editor;
+use kvorum_base::hash::HashSeed;
+use kvorum_base::id::{Actor, Boot, NodeId};
+use kvorum_base::rng::SplitMix64;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::context::CausalContext;
 
-use crate::value::apply::{ApplyError, AuthorRole, Delta};
-use crate::value::collection::cell::register_of;
-use crate::value::collection::leaf::CellUpdate;
-use crate::value::entry::Entry;
-use crate::value::expiry::ExpiredData;
-use crate::value::fragment::Fragment;
-use crate::value::mutation::Mutation;
-use crate::value::record::{Record, decode, encode_delta, encode_full_state};
-use crate::value::register::{CounterBase, Increment, Register};
-use crate::value::view::ValueKind;
+use crate::apply::{ApplyError, AuthorRole, Delta};
+use crate::collection::cell::register_of;
+use crate::collection::leaf::CellUpdate;
+use crate::entry::Entry;
+use crate::expiry::ExpiredData;
+use crate::fragment::Fragment;
+use crate::mutation::Mutation;
+use crate::record::{Record, decode, encode_delta, encode_full_state};
+use crate::register::{CounterBase, Increment, Register};
+use crate::view::ValueKind;
 use history::{ValueOracle, VisibleKey, find_mismatch};
 use oracle::{Atom, Facts, live_atoms};
 
 /// A deliberately broken rule, for mutation testing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::value) enum Mutant {
+pub(crate) enum Mutant {
     /// All rules hold.
     None,
     /// The version vector advances over writes that have not arrived.
@@ -97,7 +97,7 @@ struct Message {
     facts: Facts,
 }
 
-pub(in crate::value) struct Simulation {
+pub(crate) struct Simulation {
     rng: SplitMix64,
     mutant: Mutant,
     /// The key's usual type. If that is a string, the key never has another type.
@@ -120,7 +120,7 @@ pub(in crate::value) struct Simulation {
     /// Context tokens given to clients, each with the facts behind it.
     tokens: Vec<(CausalContext, Facts)>,
     /// Sampled states, for checking the merge laws.
-    pub(in crate::value) reached_states: Vec<Entry>,
+    pub(crate) reached_states: Vec<Entry>,
 }
 
 /// What a coordinator sees when a write arrives.
@@ -134,12 +134,12 @@ struct WriteSite {
 
 impl Simulation {
     /// Simulates a string key.
-    pub(in crate::value) fn new(seed: u64, mutant: Mutant) -> Simulation {
+    pub(crate) fn new(seed: u64, mutant: Mutant) -> Simulation {
         Simulation::of(ValueKind::String, seed, mutant)
     }
 
     /// Simulates a key that usually has the given type.
-    pub(in crate::value) fn of(family: ValueKind, seed: u64, mutant: Mutant) -> Simulation {
+    pub(crate) fn of(family: ValueKind, seed: u64, mutant: Mutant) -> Simulation {
         Simulation {
             rng: SplitMix64::new(seed),
             mutant,
@@ -160,12 +160,12 @@ impl Simulation {
     }
 
     /// Like `Simulation::of`, with large collections.
-    pub(in crate::value) fn large(family: ValueKind, seed: u64, mutant: Mutant) -> Simulation {
+    pub(crate) fn large(family: ValueKind, seed: u64, mutant: Mutant) -> Simulation {
         Simulation { is_large: true, ..Simulation::of(family, seed, mutant) }
     }
 
     /// Runs `steps` steps, then delivers all messages. Returns the first violation.
-    pub(in crate::value) fn run(&mut self, steps: usize) -> Result<(), String> {
+    pub(crate) fn run(&mut self, steps: usize) -> Result<(), String> {
         for _ in 0..steps {
             self.now.0 += self.rng.below(2);
             let at = self.rng.below(3) as usize;

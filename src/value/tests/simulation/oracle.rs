@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::time::Dot;
-use crate::causality::context::CausalContext;
+use kvorum_base::time::Dot;
+use kvorum_causality::context::CausalContext;
 
 use super::history::{ModelValue, ValueOracle};
-use crate::value::entry::Entry;
-use crate::value::register::CounterBase;
+use crate::entry::Entry;
+use crate::register::CounterBase;
 
 /// An item that a write created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

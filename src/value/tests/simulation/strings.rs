@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
-use crate::base::id::{Actor, Boot, NodeId};
-use crate::base::time::{Dot, UnixMs};
+use kvorum_base::id::{Actor, Boot, NodeId};
+use kvorum_base::time::{Dot, UnixMs};
 
 use super::history::{ModelValue, WrittenValue, text};
 use super::oracle::{Atom, Facts, context_write_facts, live_dots_in_context};
 use super::{FALLBACK, Mutant, Replica, Simulation, WriteSite};
-use crate::value::mutation::{Amount, ContextWrite, Expire, Mutation};
-use crate::value::view::ValueKind;
+use crate::mutation::{Amount, ContextWrite, Expire, Mutation};
+use crate::view::ValueKind;
 
 impl Simulation {
     pub(super) fn write(&mut self, at: usize) -> Result<(), String> {

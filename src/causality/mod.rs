@@ -1,9 +1,0 @@
-//! Causality tracking (Dynamo §4.4): dots, version vectors and causal contexts. Sans-I/O.
-
-mod clock_text;
-pub mod context;
-pub mod summary;
-pub mod watermark;
-
-#[cfg(test)]
-pub(crate) mod tests;

@@ -1,0 +1,29 @@
+//! Cluster membership and failure detection (sans-I/O): gossip, generations and phi accrual
+//! suspicion.
+//!
+//! [`gossip`] tracks which members are alive. [`peer_state`] combines that with link events into
+//! the peer status that routing uses. [`clock_skew`] detects skew of this node's own clock.
+//! Suspicion affects routing, never ownership. [`incarnation`] detects nodes that have lost their
+//! data directory, [`lineage`] and [`resume_points`] those that return with a lost one, and
+//! [`usage`] those that are running out of memory or disk. [`disk_stall`] decides when this node
+//! steps down because its disk hangs.
+
+mod clock_skew;
+pub mod disk_stall;
+pub mod gossip;
+pub mod heartbeat;
+pub mod incarnation;
+pub mod lineage;
+pub mod peer_state;
+pub mod phi;
+pub mod resume_points;
+pub mod usage;
+
+#[cfg(test)]
+mod tests;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `usage`")]
+pub mod fullness {
+    pub use super::usage::MemberUsage as Fullness;
+}
