@@ -18,7 +18,8 @@ const PAUSE_MIN_US: u64 = 2_000;
 /// The node counts as idle after this long without client traffic, in microseconds.
 const IDLE_AFTER_US: u64 = 200_000;
 
-/// The longest pause that one piece of work can incur, in microseconds.
+/// The longest pause, in microseconds. Some work is charged but never pauses, and its debt would
+/// grow for as long as clients are active.
 const PAUSE_MAX_US: u64 = 500_000;
 
 /// Throttles background work to a share of the processors. Times are microseconds since an
@@ -51,9 +52,9 @@ impl CpuBudget {
     pub fn on_work(&mut self, now: u64, duration_us: u64) {
         let (cost, processors) =
             (duration_us * CPU_SHARE_DIVISOR + self.remainder, self.processors.max(1));
-        let pause = (cost / processors).min(PAUSE_MAX_US);
         self.remainder = cost % processors;
-        self.resume_at = self.resume_at.max(now.saturating_sub(duration_us)) + pause;
+        let began = now.saturating_sub(duration_us);
+        self.resume_at = (self.resume_at.max(began) + cost / processors).min(began + PAUSE_MAX_US);
     }
 
     /// How long to pause now; 0 means that work may proceed. `served` is a counter that rises with
@@ -130,5 +131,12 @@ mod tests {
             budget.pause_us(now, 0);
         }
         assert!(budget.pause_us(10_000_000, 1) <= PAUSE_MAX_US);
+    }
+
+    #[test]
+    fn work_that_never_pauses_leaves_a_bounded_debt() {
+        let mut budget = CpuBudget::new(2);
+        (1..=1_000).for_each(|nth| budget.on_work(nth * 20_000, 10_000));
+        assert!((1..=PAUSE_MAX_US).contains(&budget.pause_us(20_000_000, 1)));
     }
 }

@@ -31,6 +31,7 @@ use kvorum_base::hash::Digest;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_causality::watermark::Watermark;
+use kvorum_coordinator::reachability::Reachability;
 use kvorum_peer::outbox::Outbox;
 use kvorum_peer::state::DownReason;
 use kvorum_ring::topology::MEMBERS_MAX;
@@ -868,7 +869,11 @@ impl RepairService {
         let served = served.iter().map(|counter| counter.value()).sum();
         let now = self.exchanges.started_at.elapsed().as_micros() as u64;
         let pause = self.exchanges.cpu_budget.lock().pause_us(now, served);
-        (pause > 0 && !self.is_urgent(peer)).then(|| Duration::from_micros(pause))
+        // During a failover, the clients themselves wait for the exchanges.
+        let is_awaited =
+            |lost| self.cluster.routes.reachability(lost) == Reachability::Reconnecting;
+        (pause > 0 && !self.is_urgent(peer) && !self.cluster.peers().any(is_awaited))
+            .then(|| Duration::from_micros(pause))
     }
 
     /// Whether this node or the peer waits for their exchanges: to become quorum-eligible, or, as a
