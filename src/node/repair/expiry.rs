@@ -46,8 +46,8 @@ const ROUNDS_MAX: usize = 64;
 const RETRY_MS: u64 = 1_000;
 
 /// Minimum pause of a sweep. It then works as long as it has paused, up to [`WORK_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const WORK_MAX: Duration = Duration::from_millis(10);
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const WORK_MAX: Duration = Duration::from_millis(4);
 
 /// The pause continues while a replica has this many unacknowledged bytes, but is bounded: they may
 /// all be client writes.

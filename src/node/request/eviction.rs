@@ -69,10 +69,15 @@ impl QuorumCoordinator {
         self.engine.store.needs_eviction() && self.evict(batch)
     }
 
+    /// Data also grows by no batch's doing, as when a table grows or tombstones leave their buckets
+    /// empty. So a batch evicts more than one step only if eviction is falling behind.
     fn evict(&self, batch: &mut Batch) -> bool {
+        let mut step = 0..BACKLOG_STEP;
         self.evict_each(batch, |batch, policy_of| {
             let store = &self.engine.store;
-            let exceeds = store.exceeds_eviction_limit() && store.exceeds_eviction_backlog();
+            let exceeds = store.exceeds_eviction_limit()
+                && store.exceeds_eviction_backlog()
+                && (step.next().is_some() || store.is_eviction_urgent());
             exceeds.then(|| self.next_victim(batch, policy_of)).flatten()
         })
     }

@@ -43,7 +43,7 @@ use super::segment_scan::UnwrittenBytes;
 /// Approximate number of keys appended per lock acquisition.
 const KEYS_PER_LOCK: usize = 256;
 
-/// Buckets visited per lock acquisition when rewriting a generation.
+/// Buckets visited per lock acquisition when rewriting a generation or a split table.
 const BUCKETS_PER_LOCK: usize = 256;
 
 /// Strings up to this size are encoded before the lane's lock is taken.
@@ -57,7 +57,7 @@ const FRAME_SIZE_ESTIMATE: usize = 128;
 struct RewriteCursor {
     /// The next hash tag.
     tag: usize,
-    /// When rewriting a generation, the next bucket instead.
+    /// For a generation or a split table, the next bucket instead.
     bucket: TableCursor,
 }
 
@@ -193,7 +193,11 @@ impl LaneRewrite {
                 .write(vnode, UnixMs(0), |keys| keys.append_oldest(oldest, cursor, force_locked)),
             None => {
                 let tags = cursor.tag..cursor.tag + store.tags_per_batch(vnode, KEYS_PER_LOCK);
-                store.write(vnode, UnixMs(0), |keys| keys.append_tags(tags, last, force_locked))
+                store.write(vnode, UnixMs(0), |keys| match keys.table.is_split() {
+                    // One tag may have any number of keys.
+                    true => keys.append_next(cursor, |_| true, last, force_locked),
+                    false => keys.append_tags(tags, last, force_locked),
+                })
             }
         };
         let bytes = match appended {
@@ -256,13 +260,24 @@ impl VnodeWrite<'_> {
         if !self.store.tracks_generations() {
             return RewriteBatch::Unavailable;
         }
-        let (buckets, next) = self.table.next_buckets(cursor.bucket, BUCKETS_PER_LOCK);
-        let mut found = [0; BUCKETS_PER_LOCK];
         let may_be_old =
             |block: &Block| block.is_in_generation(oldest.generation) | block.is_located();
-        let count = self.table.filter_buckets(buckets, may_be_old, &mut found);
+        self.append_next(cursor, may_be_old, oldest.last, force_locked)
+    }
+
+    /// Appends the wanted keys of the next buckets.
+    fn append_next(
+        &mut self,
+        cursor: RewriteCursor,
+        is_wanted: impl Fn(&Block) -> bool,
+        last: u32,
+        force_locked: bool,
+    ) -> RewriteBatch {
+        let (buckets, next) = self.table.next_buckets(cursor.bucket, BUCKETS_PER_LOCK);
+        let mut found = [0; BUCKETS_PER_LOCK];
+        let count = self.table.filter_buckets(buckets, is_wanted, &mut found);
         let next = next.map(|bucket| RewriteCursor { bucket, ..cursor });
-        self.append_buckets(&found[..count], oldest.last, force_locked, next)
+        self.append_buckets(&found[..count], last, force_locked, next)
     }
 
     /// Appends a State frame for the key in each of these buckets, unless its state is already

@@ -39,6 +39,9 @@ const CANDIDATES_PER_VICTIM: usize = 8;
 const BUCKETS_PER_DRAW: usize = 16;
 const DRAWS_MAX: usize = 256;
 
+/// An excess up to this fraction of the limit may be evicted by several batches.
+const URGENT_DIVISOR: usize = 64;
+
 /// The eviction policy of a key, by its stored name.
 pub type PolicyLookup<'a> = &'a dyn Fn(&[u8]) -> EvictionPolicy;
 
@@ -270,6 +273,14 @@ impl Store {
         let memory = self.limited_memory();
         let level = self.eviction.backlog_level.fetch_min(memory, Relaxed);
         level == 0 || memory > level
+    }
+
+    /// Whether the data exceeds the limit and any backlog by too much to wait for later batches.
+    pub fn is_eviction_urgent(&self) -> bool {
+        let state = &self.eviction;
+        let (level, limit) = (state.backlog_level.load(Relaxed), state.memory_limit.load(Relaxed));
+        level == 0 && state.log_excess.load(Relaxed) > 0
+            || self.limited_memory().saturating_sub(level.max(limit)) > limit / URGENT_DIVISOR
     }
 
     fn limited_memory(&self) -> usize {

@@ -23,6 +23,7 @@ use kvorum_base::wire::Cursor;
 use kvorum_causality::context::CausalContext;
 use kvorum_ring::database::{Database, flush_marker_key, flush_marker_scope};
 use kvorum_runtime::error;
+use kvorum_runtime::task::block_in_place;
 use kvorum_value::entry::Entry;
 use kvorum_value::mutation::{Expire, Mutation};
 use kvorum_value::record::Record;
@@ -34,6 +35,9 @@ use super::block::{Block, Encoding};
 use super::cold_read::ColdRecord;
 use super::vnode_read::context_of;
 use super::vnode_write::VnodeWrite;
+
+/// Before it scans more keys, a thread hands its other tasks to another one.
+const INLINE_SCAN_KEYS_MAX: usize = 512;
 
 /// The databases that a flush applies to: one, or all (`None`).
 type FlushScope = Option<Database>;
@@ -311,6 +315,14 @@ impl VnodeWrite<'_> {
         if all.is_some_and(|last| last.iter().all(|&dot| seen.contains(dot))) {
             return self.clear_except(self.internal_survivors(), scope, seen);
         }
+        // The markers of all vnodes arrive together.
+        match self.vnode.key_count > INLINE_SCAN_KEYS_MAX {
+            true => block_in_place(|| self.scan_and_clear(scope, seen)),
+            false => self.scan_and_clear(scope, seen),
+        }
+    }
+
+    fn scan_and_clear(&mut self, scope: FlushScope, seen: &CausalContext) {
         let mut survivors = FlushSurvivors::default();
         self.table.visit_blocks(
             |_| true,

@@ -13,6 +13,7 @@
 //! Invariant: no shard resizes itself, which would change the shares: see [`ShardPair::insert`].
 #![allow(unsafe_code)]
 
+use std::cell::Cell;
 use std::ops::{Deref, Range};
 
 use dashmap::SharedValue;
@@ -36,6 +37,18 @@ pub(super) const LARGE_BUCKETS_MIN: usize = 1 << 10;
 
 /// This many consecutive tables grow at different load factors.
 pub(super) const STAGGER_STEPS: usize = 64;
+
+/// Growing a table with this many keys takes a millisecond or more.
+const PACED_KEYS_MIN: usize = 8_000;
+
+/// Such a table waits for this fraction of its size in inserts after the last one has grown, unless
+/// it runs out of room. Staggering leaves twice as many on average, but not between any two.
+const PACE_DIVISOR: usize = 16;
+
+thread_local! {
+    /// This thread's inserts into such tables since it last rehashed one.
+    static INSERTS_SINCE_REHASH: Cell<usize> = const { Cell::new(0) };
+}
 
 /// A main shard and its annex.
 #[derive(Clone, Copy)]
@@ -118,7 +131,9 @@ impl<S: Deref<Target = Shard>> ShardPair<S> {
     /// Whether the next insert makes the table with this `number` grow.
     #[inline]
     pub(super) fn is_full(&self, number: usize) -> bool {
-        self.len() >= limit_of(self.buckets(), number)
+        let len = self.len();
+        len >= limit_of(self.buckets(), number)
+            && (len < PACED_KEYS_MIN || INSERTS_SINCE_REHASH.get() >= len / PACE_DIVISOR)
     }
 
     /// Writes those of `buckets` whose blocks are `wanted` to the front of `found`, and returns
@@ -262,7 +277,11 @@ impl<'a> ShardPair<&'a mut Shard> {
         if is_full {
             self.resize(seed, next_size(self.buckets()));
         }
-        self.put(seed, hash, (block, SharedValue::new(()))) || is_full
+        let was_rehashed = self.put(seed, hash, (block, SharedValue::new(()))) || is_full;
+        if self.len() >= PACED_KEYS_MIN {
+            INSERTS_SINCE_REHASH.set(if was_rehashed { 0 } else { INSERTS_SINCE_REHASH.get() + 1 });
+        }
+        was_rehashed
     }
 
     #[inline]
@@ -330,4 +349,27 @@ fn prefetch_key(block: &Block) {
     let start = block.start().as_ptr();
     prefetch(start);
     prefetch(start.wrapping_add(47));
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::log::position::LogPosition;
+
+    use super::*;
+
+    #[test]
+    fn large_tables_that_fill_together_grow_one_after_another() {
+        let (seed, mut tables, mut grown_at) =
+            (HashSeed(7), <[[Shard; 2]; 4]>::default(), Vec::new());
+        for nth in 0..60_000usize {
+            let (key, mut pair) = (nth.to_le_bytes(), ShardPair(tables[nth % 4].each_mut()));
+            let hash = seed.hash_key(&key);
+            let block = Block::entry(hash, &key, b"", LogPosition::default(), true);
+            if pair.insert(seed, STAGGER_STEPS - 1, hash, block) && pair.len() > PACED_KEYS_MIN {
+                grown_at.push(nth);
+            }
+        }
+        let is_paced = grown_at.windows(2).all(|at| at[1] - at[0] >= PACED_KEYS_MIN / PACE_DIVISOR);
+        assert!(grown_at.len() >= 8 && is_paced, "{grown_at:?}");
+    }
 }

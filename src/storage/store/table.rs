@@ -223,7 +223,7 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
 
     /// The state is on another cache line, so the main shard is asked first.
     #[inline]
-    fn is_split(&self) -> bool {
+    pub(crate) fn is_split(&self) -> bool {
         self.unsplit.0[0].buckets() == 1 && !self.state.partitions.is_empty()
     }
 

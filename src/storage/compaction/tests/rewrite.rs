@@ -220,6 +220,30 @@ fn rewrite_steps_are_bounded() {
     assert!(vnodes.map(|vnode| rig.store.counts(vnode).key_count).sum::<usize>() > 30);
 }
 
+#[test]
+fn split_table_is_rewritten_in_bounded_steps_although_its_keys_share_a_tag() {
+    let disk = SimDisk::default();
+    let mut rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
+    let seed = rig.store.seed();
+    let is_crowded = |key: &String| {
+        let hash = seed.hash_key(key.as_bytes());
+        hash >> 57 == 0 && hash.is_multiple_of(LAYOUT.vnodes.into())
+    };
+    let keys: Vec<String> =
+        (0..).map(|nth| nth.to_string()).filter(is_crowded).take(8_000).collect();
+    (0..6).for_each(|_| keys.iter().for_each(|key| rig.put(key, "value")));
+    rig.log.roll().unwrap();
+    let (before, mut longest) = (rig.state(), 0);
+    rig.compactor.compact_small_lanes();
+    while let CompactionStep::Progress { bytes } = rig.compactor.step() {
+        longest = longest.max(bytes);
+    }
+    assert!(has_read_nothing(&rig) && longest < rig.shared.status().moved / 20, "{longest}");
+    drop(rig);
+    disk.process_kill();
+    assert_eq!(StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state(), before);
+}
+
 /// Clients do not wait while a very large collection is written; one that changes constantly is
 /// still moved.
 #[test]
