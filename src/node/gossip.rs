@@ -145,8 +145,15 @@ impl Node {
         incarnation: u64,
         lossy: bool,
     ) {
-        self.update_gossip(|gossip, _| gossip.on_reached(peer));
-        self.repair.update_pending_sync_for(0..0, |pending, _| pending.on_linking(peer));
+        self.update_gossip(|gossip, _| {
+            gossip.on_reached(peer);
+            // Gossip reports only changes, and a member starts as alive.
+            let is_alive = gossip.state(peer) == Some(MemberState::Alive);
+            self.repair.update_pending_sync_for(0..0, |pending, _| {
+                pending.on_heartbeats(peer, is_alive);
+                pending.on_linking(peer);
+            });
+        });
         // The previous process may have sent others writes that it did not send to this node.
         self.repair.update_peer_state(index, |peer, now| {
             if peer.replaces_awaited_process(incarnation, lossy) {
