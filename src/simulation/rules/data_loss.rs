@@ -236,7 +236,7 @@ fn diagnosis_is_clean_only_when_a_refilled_node_votes_again() {
 #[test]
 fn write_beyond_the_preallocated_space_is_rejected_and_reads_continue() {
     simulate(|| {
-        for level in ["eventual", "linear"] {
+        for level in ["quorum", "linear"] {
             let (cluster, long) =
                 (&start(1, (1, 1, 1), "--segment-size 1mb"), random_text(3 << 20));
             run(cluster, 1, &format!("KV.KEYSPACE CREATE k: LEVEL {level}"));

@@ -114,6 +114,10 @@ impl LocalWrite<'_> {
         {
             return Err(ApplyError::RecordTooLarge);
         }
+        let relogged = relogged_size(entry, change);
+        if relogged > 0 && !store.has_space_for(store.vnode_of(key), relogged) {
+            return Err(ApplyError::NoSpace);
+        }
         if !is_replica || !Editor::accepts(entry, change, now) {
             return self.apply_general(entry, out);
         }
@@ -131,11 +135,7 @@ impl LocalWrite<'_> {
         entry: &mut Entry,
         out: &mut BytesMut,
     ) -> Result<RecordCoverage, ApplyError> {
-        let LocalWrite { store, key, change, dot, now, .. } = *self;
-        let relogged = relogged_size(entry, change);
-        if relogged > 0 && !store.has_space_for(store.vnode_of(key), relogged) {
-            return Err(ApplyError::NoSpace);
-        }
+        let LocalWrite { key, change, dot, now, .. } = *self;
         let delta = match self.role {
             LocalRole::Replica => entry.apply(change, dot, now),
             LocalRole::Fallback(forgotten) => entry.apply_as_fallback(change, dot, now, forgotten),
