@@ -99,3 +99,21 @@ async fn messages_after_a_missed_fork_are_neither_applied_nor_acknowledged() {
         assert_eq!(found, (Some(key_count), acknowledged, !is_new));
     }
 }
+
+/// Another thread may handle a third member's verdict between these two steps of a new link.
+#[tokio::test]
+async fn link_is_closed_if_its_peer_is_declared_dead_before_its_stream_begins() {
+    for is_declared_dead in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let [node, peer] = NODES.map(|node| create_node(node, dir.path()));
+        let index = node.cluster.routes.index(NODES[1]).unwrap();
+        let handshake = NodePeerHandler::new(peer).handshake_payload(NODES[0]);
+        let link = Arc::new(Outbox::new(1 << 20, 1 << 20));
+        node.on_peer_linked(NODES[1], index, 1, false);
+        node.repair.update_peer_state(index, |peer, now| {
+            peer.on_declared_dead_elsewhere(is_declared_dead, now)
+        });
+        node.repair.begin_stream(index, &HandshakeInfo::decode(&handshake).unwrap(), &link);
+        assert_eq!(link.is_closed(), is_declared_dead);
+    }
+}

@@ -65,6 +65,10 @@ impl RepairService {
         self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
         self.hold_stream_after_gap(peer);
         self.replication.begin_stream(peer, handshake, link);
+        // A verdict since the handshake has found no link to close, and only a new one revokes it.
+        if self.cluster.has_declared_dead(peer) {
+            link.close(DownReason::PeerDown);
+        }
         self.resend_on_link(peer, handshake.is_lossy);
         self.cluster.unsettled.writers.on_change();
         self.replication.update_peer_formats(&self.engine);
