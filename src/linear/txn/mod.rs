@@ -48,7 +48,6 @@ impl TxnRule {
 
     /// Whether it is in force.
     #[cfg(not(any(test, feature = "simulation")))]
-    #[expect(clippy::unused_self, reason = "the simulation takes rules away")]
     pub const fn holds(self) -> bool {
         true
     }
