@@ -186,8 +186,8 @@ impl Replication {
         self.cluster.peers().all(known)
     }
 
-    /// Whether all members, including unreachable ones, support [flush
-    /// markers](kvorum_storage::store::flush_marker).
+    /// Whether all members, including unreachable ones, support flush
+    /// markers.
     pub(crate) fn all_support_flush_markers(&self) -> bool {
         let known = |peer| self.peers[usize::from(peer)].supports(Capability::FlushMarkers);
         self.cluster.peers().all(known)
