@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the lane has no space to grow | the leader hands over to a voter that has |
 //! | a write to the lane has failed | the follower ignores appends, as if it were away |
+//! | the open entry does not fit | the leader discards it by a reload |
 //! | the state cannot be persisted | the member only follows statuses, to forward requests |
 //! | a copy does not fit beside the lane | the follower *vacates*: it removes the lane first |
 //! | a follower takes a copy | the leader retains what it has yet to read, while that fits |
@@ -66,6 +67,14 @@ impl<T> Replica<T> {
         let is_append =
             matches!(body, GroupRpc::Raft(raft) if matches!(raft.body, RaftRpc::Append { .. }));
         self.persist_retry_at.is_none() && !(is_append && self.disk_health == DiskHealth::Failing)
+    }
+
+    /// The lane cannot take the open entry. Once sealed, that would hold up all reads if the
+    /// followers' disks are as full. Until then no other replica has it, so it can be dropped.
+    pub fn on_entry_too_large(&mut self, env: &mut Environment<'_>) {
+        if self.leadership.is_some() {
+            self.unload(Effect::Reload(Keep::All), env);
+        }
     }
 
     /// [`Effect::Persist`] has failed, and the driver has skipped the `later` effects.

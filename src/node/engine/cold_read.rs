@@ -4,12 +4,14 @@
 use bytes::BytesMut;
 
 use crate::common::batch::{ADDED_SIZE_MAX, Batch};
-use crate::common::{ColdKeys, Request, keys_of};
+use crate::common::{ColdKeys, Request, ResolvedCommand, keys_of};
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
+use kvorum_command::key::sort::has_key_patterns;
 use kvorum_command::spec::flags::Flag;
 use kvorum_runtime::error;
 use kvorum_runtime::task::block_in_place;
+use kvorum_storage::log::CommitPoint;
 use kvorum_storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
 use kvorum_storage::store::lock_wait::pause_for_locks;
 
@@ -28,6 +30,39 @@ impl Engine {
         if let Some(log) = self.log.as_ref().filter(|_| batch.holding.is_none()) {
             log.extend_commit(vnode, &mut batch.commit);
         }
+    }
+
+    /// The same after a read command on these vnodes.
+    #[inline(always)]
+    pub(crate) fn require_read_commit(
+        &self,
+        batch: &mut Batch,
+        read: &Request<'_>,
+        vnodes: &[VnodeId],
+    ) {
+        if let Some(log) = self.log.as_ref().filter(|_| batch.holding.is_none())
+            && !(log.has_fault() && self.extend_commit_to_keys(&read.command(), &mut batch.commit))
+        {
+            vnodes.iter().for_each(|&vnode| log.extend_commit(vnode, &mut batch.commit));
+        }
+    }
+
+    /// Extends `commit` to the keys of a command, so that it need not wait for a failed write of
+    /// others. Returns `false` if it may read further keys.
+    #[cold]
+    pub(crate) fn extend_commit_to_keys(
+        &self,
+        command: &ResolvedCommand<'_>,
+        commit: &mut CommitPoint,
+    ) -> bool {
+        let ResolvedCommand { spec, args, .. } = *command;
+        let Some(log) = self.log.as_ref().filter(|_| !has_key_patterns(spec, args)) else {
+            return false;
+        };
+        for key in spec.key_positions(args).into_iter().flatten().map(|index| args[index]) {
+            log.extend_commit_to_key(self.store.vnode_of(key), key, commit);
+        }
+        true
     }
 
     /// Whether the batch can be sent without waiting for the WAL.

@@ -335,6 +335,14 @@ impl GroupDriver {
             self.next_tick_at = now.0.next_tick(TICK_MS);
             self.tick(now);
         }
+        if self.store.as_ref().is_some_and(|store| !store.log.can_store_open_entry()) {
+            let group = self.handle.loader.group.spec.id.0;
+            error!(
+                group,
+                "writes of a linear group do not fit on the disk; rejecting them and reloading"
+            );
+            self.feed(now, Replica::on_entry_too_large);
+        }
         self.feed(now, Replica::flush);
     }
 

@@ -27,7 +27,7 @@ use kvorum_raft::state_machine::HardState;
 use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::host;
 use kvorum_storage::log::disk::{if_exists, local_disk};
-use kvorum_storage::node_state::{GROUPS_DIR, replace};
+use kvorum_storage::node_state::{GROUPS_DIR, replace, reserve_replacement};
 
 const MAGIC: &[u8] = b"KVGROUP";
 const FORMAT: u16 = 1;
@@ -129,7 +129,9 @@ impl GroupFiles {
             id => id.unwrap_or_default(),
         };
         self.create()?;
-        replace(&self.dir, "state", encode_state(state, &boot_id))
+        replace(&self.dir, "state", encode_state(state, &boot_id))?;
+        reserve_replacement(&self.dir, "state");
+        Ok(())
     }
 
     /// An empty directory in which to build a WAL.

@@ -45,8 +45,8 @@ impl QuorumCoordinator {
         self.admit_as(request, request.writes(), vnode, now)
     }
 
-    /// Reconsiders a `rejection`. All transactions count as writes, but one that only reads needs no
-    /// write quorum. Its plan must not serve for a permit.
+    /// Reconsiders a `rejection`. All transactions count as writes, but one that only reads needs
+    /// neither a write quorum nor a writable disk. Its plan must not serve for a permit.
     #[cold]
     pub(super) fn admit_read_only(
         &self,
@@ -55,8 +55,12 @@ impl QuorumCoordinator {
         now: UnixMs,
         rejection: Rejection,
     ) -> Result<QuorumPlan, Rejection> {
-        let lacks_quorum = matches!(rejection, Rejection::Routing(AdmissionError::NoQuorum(_)));
-        if !lacks_quorum || !is_read_only_txn(request) {
+        let concerns_writes = matches!(
+            rejection,
+            Rejection::Routing(AdmissionError::NoQuorum(_))
+                | Rejection::Write(WriteError::Misconf(_))
+        );
+        if !concerns_writes || !is_read_only_txn(request) {
             return Err(rejection);
         }
         let plan = self.admit_as(request, false, vnode, now)?;

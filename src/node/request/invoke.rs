@@ -110,7 +110,7 @@ impl LocalExecutor {
                 self.engine.store.read_unless_busy(task.vnode, batch.now, || None, get)
             {
                 batch.hit_stats.record(is_hit);
-                self.engine.require_commit(batch, task.vnode);
+                self.engine.require_read_commit(batch, task.request, &[task.vnode]);
                 return Ok(());
             }
         }
@@ -146,7 +146,7 @@ impl LocalExecutor {
             batch.hit_stats = counted.stats();
             Ok((counted.missing(), observe(keys)))
         })?;
-        self.engine.require_commit(batch, vnode);
+        self.engine.require_read_commit(batch, request, &[vnode]);
         Ok(read)
     }
 }

@@ -136,7 +136,7 @@ impl<'a> MultiKeyCommand<'a> {
                 read = self.read_locked(batch, |it| txn.read_vnode(it), out, &mut seen);
             }
         }
-        self.vnodes.as_slice().iter().for_each(|&vnode| engine.require_commit(batch, vnode));
+        engine.require_read_commit(batch, self.request, self.vnodes.as_slice());
         self.refresh_clocks(batch);
         read
     }

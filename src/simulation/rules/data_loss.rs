@@ -1,7 +1,7 @@
 //! A node that has lost writes neither reuses their dots, nor answers without them.
 
 use crate::simulation::seeds::simulate;
-use crate::support::client::Value;
+use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::hosts::Backup;
 use crate::support::poll::until;
@@ -264,6 +264,49 @@ fn write_beyond_the_preallocated_space_is_rejected_and_reads_continue() {
                 let left = try_run(cluster, 1, "EXISTS k:string k:hash k:list k:other");
                 assert_eq!(left, Value::Integer(3), "{command}");
             }
+        }
+    });
+}
+
+#[test]
+fn transaction_that_overruns_the_disk_stays_whole_and_reads_continue() {
+    const SCRIPT: &str = "EVAL for\ti=1,60\tdo\tredis.call('set',KEYS[1]..i,ARGV[1])end 1 k: SHORT";
+    const TRANSACTIONS: [&str; 3] = [
+        SCRIPT,
+        "MULTI;SET k:1 new;COPY k:long k:60;EXEC",
+        "MULTI;COPY k:long k:1;SET k:60 new;EXEC",
+    ];
+    let check = |nodes: usize, level: &str, transaction: &str| {
+        let quorum = if nodes == 1 { (1, 1, 1) } else { EVENTUAL };
+        let cluster = &mut start(nodes, quorum, "--segment-size 1mb");
+        let case = format!("{nodes} nodes, {level}, {transaction}");
+        run(cluster, 1, &format!("KV.KEYSPACE CREATE k: LEVEL {level}"));
+        run(cluster, 1, &format!("SET k:long {}", random_text(3 << 20)));
+        run_each(cluster, 1, 0..FILLERS, "SET k:other# old");
+        settle();
+        (1..=nodes).for_each(|node| cluster.set_disk_full(node, true));
+        let mut client = Client::connect(cluster.address(1)).unwrap();
+        let commands = transaction.replace("SHORT", &random_text(50_000));
+        let send = |words: &str| client.call(&Vec::from_iter(words.split(' ')));
+        let reply = Vec::from_iter(commands.split(';').map(send)).pop().unwrap();
+        assert!(matches!(reply, Err(_) | Ok(Value::Error(_))), "{case}: {reply:?}");
+        for nth in 0..FILLERS {
+            assert_eq!(run(cluster, 1, &format!("GET k:other{nth}")), Value::bulk("old"), "{case}");
+            run(cluster, 1, &format!("EXISTS k:long k:other{nth}"));
+            run(cluster, 1, &format!("TTL k:other{nth}"));
+            run(cluster, 1, &format!("LCS k:other0 k:other{nth}"));
+        }
+        // What is not in the WAL must not be seen.
+        assert_never_wrong(cluster, 1, "EXISTS k:1 k:60", &Value::Integer(0));
+        (1..=nodes).for_each(|node| cluster.set_disk_full(node, false));
+        run(cluster, 1, "SET k:other0 new");
+        settle();
+        let found = run(cluster, 1, "EXISTS k:1 k:60");
+        assert!(matches!(found, Value::Integer(0 | 2)), "{case}: {found:?}");
+    };
+    simulate(move || {
+        for (nodes, level) in [(1, "quorum"), (3, "eventual"), (1, "linear"), (3, "linear")] {
+            TRANSACTIONS.iter().for_each(|transaction| check(nodes, level, transaction));
         }
     });
 }

@@ -71,6 +71,15 @@ impl Log {
         self.only_lane().buffer.lock().open_entry.as_ref().map_or(0, BytesMut::len)
     }
 
+    /// Whether the disk takes the open entry and its seal. One that may exceed the preallocated
+    /// space is written to find out.
+    pub fn can_store_open_entry(&self) -> bool {
+        let (lane, context) = (self.only_lane(), &self.core.context);
+        self.open_entry_size() <= lane.next_size() as usize / 2
+            || lane.write_out(context, lane.appended(), false).is_ok()
+                && lane.ensure_next_reserved(context).is_ok()
+    }
+
     /// Ends the open entry. Returns its frames, with space for `spare` more bytes, and the end of
     /// the seal.
     pub fn seal_entry(&self, seal: &[u8], spare: usize) -> (BytesMut, u64) {

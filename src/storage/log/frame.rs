@@ -39,6 +39,17 @@ const CHECKED_SIZE: usize = 6;
 
 const _: () = assert!(VNODES_MAX <= 1 << KIND_SHIFT);
 
+/// Iterates over consecutive frames: the offset, header and bytes of each.
+pub(crate) fn frames_of(frames: &[u8]) -> impl Iterator<Item = (u32, WalFrameHeader, &[u8])> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        let header = WalFrameHeader::read(&frames[at..])?;
+        let (from, size) = (at, header.frame_size());
+        at += size;
+        Some((from as u32, header, &frames[from..at]))
+    })
+}
+
 /// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum FrameKind {

@@ -41,6 +41,7 @@ use super::position::{LogPosition, pack_position, unpack_position};
 use super::prewrite::PrewrittenFrame;
 use super::segment::{self, SEGMENT_HEADER_SIZE, SegmentHeader};
 use super::sync_watermark::SyncWatermark;
+use super::unwritten_keys::UnwrittenKeys;
 
 /// A buffer that has grown beyond this is freed after it is written, not reused.
 const SPARE_SIZE_MAX: usize = 4 << 20;
@@ -159,9 +160,14 @@ impl LaneContext {
         }
     }
 
+    #[inline]
+    pub(super) fn has_fault(&self) -> bool {
+        self.has_fault.load(Ordering::Acquire)
+    }
+
     /// Why writes should be rejected at the moment, if they should.
     pub(super) fn fault(&self) -> Option<String> {
-        if !self.has_fault.load(Ordering::Acquire) {
+        if !self.has_fault() {
             return None;
         }
         self.faults.lock().values().next().cloned()
@@ -204,6 +210,10 @@ struct LaneWriter {
     spare: BytesMut,
     /// Why the first of `runs` could not be written.
     failed: Option<String>,
+    /// What the runs change, as far as reads have asked since that failure.
+    unwritten: UnwrittenKeys,
+    /// The key of a prewritten frame that ends the last run. Its transaction goes on in the next.
+    prewritten_key: Option<Box<[u8]>>,
     closed: bool,
 }
 
@@ -529,12 +539,14 @@ impl Lane {
                 writer.runs.push_front(run);
                 return Err(self.fail_write(context, &mut writer, &error));
             }
+            writer.prewritten_key = run.prewritten.as_ref().map(|frame| frame.key.clone());
             if (1..=SPARE_SIZE_MAX).contains(&run.bytes.capacity()) {
                 run.bytes.clear();
                 writer.spare = run.bytes;
             }
         }
         if writer.failed.take().is_some() {
+            writer.unwritten = UnwrittenKeys::default();
             context.set_fault(self.number, LogFault::Write, None);
         }
         Ok(())
@@ -547,6 +559,28 @@ impl Lane {
         let mut frame = taken.or_else(|| self.buffer.lock().frame_at(position))?;
         frame::add_checksums(&mut frame);
         Some(frame)
+    }
+
+    /// Whether a write has failed, and no frame that waits for it changes `key`.
+    pub(super) fn is_key_unaffected(&self, vnode: VnodeId, key: &[u8]) -> bool {
+        let mut writer = self.writer.lock();
+        let LaneWriter { runs, failed: Some(_), unwritten, prewritten_key, .. } = &mut *writer
+        else {
+            return false;
+        };
+        if unwritten.end < self.appended() {
+            self.buffer.lock().take(BytesMut::new(), runs);
+            for run in runs {
+                let end = pack_position(run.segment, run.end());
+                if end > unwritten.end {
+                    frame::add_checksums(&mut run.bytes);
+                    unwritten.add_frames(&run.bytes);
+                    run.prewritten.iter().for_each(|frame| unwritten.add_key(&frame.key));
+                    unwritten.end = end;
+                }
+            }
+        }
+        !unwritten.contains(vnode, key) && prewritten_key.as_deref() != Some(key)
     }
 
     fn fail_write(

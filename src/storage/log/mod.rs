@@ -29,6 +29,7 @@ mod sync_watermark;
 pub(crate) mod syncer;
 pub mod tail;
 pub mod timed_disk;
+mod unwritten_keys;
 
 #[cfg(any(test, feature = "simulation"))]
 pub mod tests;
@@ -307,6 +308,20 @@ impl Log {
     #[inline(always)]
     pub fn extend_commit(&self, vnode: VnodeId, commit: &mut CommitPoint) {
         commit.raise(self.lane(vnode), self.appended[vnode.index()].load(Ordering::Acquire));
+    }
+
+    /// The same for a caller that has only read `key`. It does not wait for a failed write of other
+    /// keys. That takes a lock, so it is for a log that [has a fault](Log::has_fault).
+    pub fn extend_commit_to_key(&self, vnode: VnodeId, key: &[u8], commit: &mut CommitPoint) {
+        let (lane, appended) = (self.lane_of(vnode), &self.appended[vnode.index()]);
+        let limit = if lane.is_key_unaffected(vnode, key) { lane.written() } else { u64::MAX };
+        commit.raise(self.lane(vnode), appended.load(Ordering::Acquire).min(limit));
+    }
+
+    /// Whether there is a [write error](Log::write_error).
+    #[inline]
+    pub fn has_fault(&self) -> bool {
+        self.core.context.has_fault()
     }
 
     /// Whether all of `commit` is committed: written, and also durable if fsync is `always`.

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use kvorum_base::id::VnodeId;
 use kvorum_base::threshold::Threshold;
 use kvorum_runtime::if_simulated;
+use kvorum_value::record::decode_key;
 
 use super::disk::{Disk, DiskFile};
 use super::frame::{self, FrameKind, HEADER_SIZE};
@@ -59,6 +60,7 @@ pub struct PrewrittenFrame {
     reserved: u32,
     /// Address and length of the payload in memory.
     source: (usize, usize),
+    pub(super) key: Box<[u8]>,
     is_installed: AtomicBool,
 }
 
@@ -87,6 +89,7 @@ impl PrewrittenFrame {
             len,
             reserved: segment_size.max(OFFSET + len + trailing_reserve(len)),
             source: address_of(payload),
+            key: decode_key(payload).unwrap_or_default().into(),
             is_installed: AtomicBool::new(false),
         };
         prewritten.fill(vnode, payload).ok().map(|()| prewritten)

@@ -635,9 +635,9 @@ pub fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
     replace(dir, FILE, format(state))
 }
 
-/// Keeps space for the next [`replace`] of a file that must be written before a link can be used, so
-/// that a node with a full disk stays connected. The last version has just freed that space.
-fn reserve_replacement(dir: &Path, name: &str) {
+/// Keeps space for the next [`replace`] of a file that must be written before a link is used or
+/// a vote is given, also on a full disk. The last version has just freed that space.
+pub fn reserve_replacement(dir: &Path, name: &str) {
     let disk = local_disk();
     let size = disk.open(&dir.join(name)).and_then(|file| file.len()).unwrap_or(1);
     let fresh = disk.open_or_create(&dir.join(format!("{name}.new")), FileMode::Normal);

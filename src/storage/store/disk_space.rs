@@ -1,13 +1,13 @@
 //! Checks before a large write that the disk has space for it. A frame that cannot be written holds
-//! up every later reply from its vnode.
+//! up all later writes.
 
 use kvorum_base::id::VnodeId;
 use kvorum_value::entry::Entry;
 use kvorum_value::mutation::Mutation;
 
-use super::Store;
-use super::txn::TxnGuard;
+use super::txn::{StagedFrames, TxnGuard};
 use super::vnode_write::VnodeWrite;
+use super::{Store, VnodeLog};
 
 /// A write up to this size relies on the preallocated segment.
 const UNCHECKED_SIZE_MAX: usize = 64 << 10;
@@ -21,12 +21,20 @@ impl Store {
     }
 }
 
+impl VnodeLog<'_> {
+    /// The same, but a transaction that has begun runs whole.
+    #[inline]
+    pub(super) fn has_space_for(self, size: usize) -> bool {
+        self.store.has_space_for(self.vnode, size)
+            || self.staged.is_some_and(StagedFrames::has_begun)
+    }
+}
+
 impl VnodeWrite<'_> {
-    /// The same, on top of what the transaction has written so far.
+    /// Whether the disk can take a write of `size` bytes, or its transaction has begun.
     #[inline]
     pub fn has_space_for(&self, size: usize) -> bool {
-        let staged = || self.journal.staged.map_or(0, |frames| frames.buffered_size());
-        size <= UNCHECKED_SIZE_MAX || self.store.has_space_for(self.journal.vnode, size + staged())
+        self.journal.has_space_for(size)
     }
 }
 

@@ -17,7 +17,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::log::Log;
-use crate::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::log::frame::{self, FrameKind, HEADER_SIZE, frames_of};
 use crate::log::position::LogPosition;
 use crate::log::prewrite::{self, PrewrittenFrame};
 use kvorum_base::id::VnodeId;
@@ -53,6 +53,8 @@ pub(super) struct StagedFrames {
     frames: RefCell<BytesMut>,
     /// Whether the commit can take a prewritten frame.
     can_prewrite: bool,
+    /// Whether later commands run even if the first one fails.
+    is_multi: bool,
     prewritten: OnceCell<Box<PrewrittenFrame>>,
     /// The vnode and key of the prewritten frame, once it has been appended.
     prewritten_key: RefCell<Option<(VnodeId, Vec<u8>)>>,
@@ -81,13 +83,13 @@ impl StagedFrames {
         Some(PREWRITTEN_POSITION)
     }
 
-    /// Bytes of the frames that are not on disk yet.
-    pub(super) fn buffered_size(&self) -> usize {
-        self.frames.borrow().len()
+    /// Whether refusing a write now could leave a part of the transaction.
+    pub(super) fn has_begun(&self) -> bool {
+        self.is_multi || self.size() > 0
     }
 
     fn size(&self) -> usize {
-        self.buffered_size() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
+        self.frames.borrow().len() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
     }
 
     #[inline(never)]
@@ -342,6 +344,11 @@ impl<'a> TxnGuard<'a> {
         self.locked.iter_mut().for_each(|locked| locked.now = time);
     }
 
+    /// Declares that several commands follow, of which none may be refused for lack of disk space.
+    pub fn begin_multi(&mut self) {
+        self.staged.iter_mut().for_each(|staged| staged.is_multi = true);
+    }
+
     /// Allows reading keys of any vnode. The caller then locks the [missing
     /// vnodes](Self::unlocked_reads) and retries.
     pub fn allow_any_key(&mut self) {
@@ -522,17 +529,6 @@ fn relocate_block(
     {
         block.relocate(to);
     }
-}
-
-/// Iterates over consecutive frames: the offset, header and bytes of each.
-fn frames_of(frames: &[u8]) -> impl Iterator<Item = (u32, WalFrameHeader, &[u8])> {
-    let mut at = 0;
-    std::iter::from_fn(move || {
-        let header = WalFrameHeader::read(&frames[at..])?;
-        let (from, size) = (at, header.frame_size());
-        at += size;
-        Some((from as u32, header, &frames[from..at]))
-    })
 }
 
 /// Maps staged offsets to final log positions, as runs: the staged offset where each starts, and

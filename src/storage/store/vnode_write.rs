@@ -81,7 +81,7 @@ pub(super) const FRAGMENT_OVERHEAD: usize = 64;
 
 /// One write of this node to an entry.
 struct LocalWrite<'w> {
-    store: &'w Store,
+    journal: VnodeLog<'w>,
     role: LocalRole,
     is_only_replica: bool,
     key: &'w [u8],
@@ -99,7 +99,7 @@ impl LocalWrite<'_> {
         editor: &mut Editor,
         out: &mut BytesMut,
     ) -> Result<RecordCoverage, ApplyError> {
-        let LocalWrite { store, key, change, dot, now, .. } = *self;
+        let LocalWrite { journal: VnodeLog { store, .. }, key, change, dot, now, .. } = *self;
         let is_replica = matches!(self.role, LocalRole::Replica);
         if is_replica
             && may_be_dependent(change)
@@ -114,8 +114,7 @@ impl LocalWrite<'_> {
         {
             return Err(ApplyError::RecordTooLarge);
         }
-        let relogged = relogged_size(entry, change);
-        if relogged > 0 && !store.has_space_for(store.vnode_of(key), relogged) {
+        if !self.journal.has_space_for(relogged_size(entry, change)) {
             return Err(ApplyError::NoSpace);
         }
         if !is_replica || !Editor::accepts(entry, change, now) {
@@ -483,9 +482,9 @@ impl VnodeWrite<'_> {
             !self.needs_load(key, change),
             "a cold key is loaded before a change that needs it"
         );
-        let (store, now, is_only_replica) = (self.store, self.now, self.vnode.is_only_replica);
+        let (journal, now, is_only_replica) = (self.journal, self.now, self.vnode.is_only_replica);
         let (start, mut applied) = (out.len(), Ok(()));
-        let write = LocalWrite { store, role, is_only_replica, key, change, dot, now };
+        let write = LocalWrite { journal, role, is_only_replica, key, change, dot, now };
         self.change_entry(hash, key, |entry, editor| {
             let coverage = write.apply(entry, editor, out).map_err(|error| applied = Err(error));
             Some(LoggableRecord::new(coverage.ok()?, &out[start..]))

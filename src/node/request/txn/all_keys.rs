@@ -32,6 +32,7 @@ impl TxnExecutor<'_, '_> {
             return out.error("ERR no database was chosen, nothing was done");
         };
         let database = Database(database);
+        self.read_commit = None;
         let routes = &self.executor.cluster.routes;
         let count = if is_part { routes.vnodes() } else { routes.main_vnodes() };
         let vnodes: Vec<VnodeId> = self.executor.own_vnodes().map(VnodeId).collect();

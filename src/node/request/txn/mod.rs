@@ -58,6 +58,7 @@ use kvorum_runtime::lock::MutexGuard;
 use kvorum_runtime::task::block_in_place;
 use kvorum_runtime::time::Instant;
 use kvorum_script::source::ScriptSource;
+use kvorum_storage::log::CommitPoint;
 use kvorum_storage::store::cold_read::Tier;
 use kvorum_storage::store::no_touch::TouchGuard;
 use kvorum_storage::store::txn::TxnGuard;
@@ -114,6 +115,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     may_be_long: bool,
     /// Whether a script has called the running command.
     is_in_script: bool,
+    /// While the WAL has a fault, what its reads depend on, unless they may concern any key.
+    read_commit: Option<Box<CommitPoint>>,
 }
 
 /// What a transaction runs.
@@ -371,7 +374,9 @@ impl LocalTxn<'_> {
             ),
             false => None,
         };
-        let (mut undeclared, mut may_be_long) = (Vec::new(), false);
+        let (mut undeclared, mut may_be_long, mut read_commit) = (Vec::new(), false, None);
+        let has_fault =
+            batch.holding.is_none() && engine.log.as_ref().is_some_and(|log| log.has_fault());
         engine.store.txn_unless_busy(vnodes, now, locked_out, |txn| {
             executor.require_unlocked(|| match body {
                 TxnBody::Request => wanted_slots(request),
@@ -404,6 +409,7 @@ impl LocalTxn<'_> {
                 keys,
                 may_be_long: false,
                 is_in_script: false,
+                read_commit: has_fault.then(|| batch.commit.clone().into()),
             };
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
@@ -414,10 +420,15 @@ impl LocalTxn<'_> {
                 undeclared.extend(running.txn.vnodes().skip(vnodes.len()));
             }
             may_be_long = running.may_be_long;
+            read_commit = running.read_commit.take().filter(|_| !running.has_written());
             Ok(())
         })?;
         if unlikely!(may_be_long) {
             executor.refresh_clocks(batch);
+        }
+        if let Some(commit) = read_commit {
+            batch.commit = *commit;
+            return Ok(());
         }
         if unlikely!(!undeclared.is_empty()) {
             undeclared.into_iter().for_each(|vnode| engine.require_commit(batch, vnode));
@@ -562,6 +573,7 @@ impl TxnExecutor<'_, '_> {
             return out.null_array();
         }
         self.may_be_long = commands.len() > SHORT_COMMANDS_MAX;
+        self.txn.begin_multi();
         out.array(commands.len());
         commands.iter().for_each(|command| self.run_step(command, false, out));
     }
@@ -591,6 +603,7 @@ impl TxnExecutor<'_, '_> {
             return out.null_array();
         }
         if !is_alone {
+            self.txn.begin_multi();
             out.array(steps.len());
         }
         for step in &steps {
@@ -713,6 +726,8 @@ impl TxnExecutor<'_, '_> {
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return out.error("ERR the transaction has changed too much: this command was not run");
         }
+        self.read_commit
+            .take_if(|commit| !self.executor.engine.extend_commit_to_keys(command, commit));
         let _touch = spec.touch_override().map(TouchGuard::set);
         if spec.has_one_key(args)
             && !self.write.events.classes.contains(EventClass::Miss)

@@ -32,6 +32,7 @@ impl TxnExecutor<'_, '_> {
         txn: &TxnRequest<'_>,
         out: &mut Reply,
     ) {
+        self.txn.begin_multi();
         match self.try_part(request, txn) {
             Ok(reply) => out.bulk(&reply.encode()),
             Err(why) => out.error(why),
