@@ -262,7 +262,7 @@ pub(crate) async fn follow_unknown_members(settings: Settings, node: Arc<Node>) 
         let (settings, secrets) = (settings.clone(), node.cluster.keyring.to_prove(None));
         let fetch = move || discover_at(&settings, &secrets, &at.to_string());
         let applied = match spawn_blocking(fetch).await.unwrap_or_else(Err) {
-            Ok(topology) => node.apply_topology(topology).await.map_err(io::Error::other),
+            Ok(topology) => node.topology.apply_topology(topology).await.map_err(io::Error::other),
             Err(why) => Err(why),
         };
         if let Err(why) = applied {

@@ -2,20 +2,23 @@
 //! each the limit above which its executor evicts.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
-use kvorum_base::id::VnodeId;
+use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_coordinator::data_limits::{DataLimits, head_start};
 use kvorum_linear::replica::GroupRoute;
+use kvorum_membership::usage::MemberUsage;
 use kvorum_ring::topology::Topology;
 use kvorum_runtime::task::yield_now;
 use kvorum_storage::store::Store;
 use kvorum_storage::store::eviction::{EvictionLimit, StoreSize};
 
-use super::Node;
 use super::common::batch::Batch;
-use super::request::Executor;
+use crate::cluster::Cluster;
+use crate::engine::Engine;
+use crate::repair::gc_watermark::GcService;
+use crate::request::Executor;
 
 /// Tombstones that cannot be purged without an absent member may take this part of the memory
 /// limit. Then eviction stops: it would only replace the remaining keys by tombstones.
@@ -24,7 +27,35 @@ const TOMBSTONES_DIVISOR: u64 = 4;
 /// An excess of more keys than this is evicted in the background, as after a limit is lowered.
 const BACKLOG_KEYS_MIN: usize = 1_024;
 
-impl Node {
+/// Keeps the node's stores within its limits, and within those of the other members.
+pub struct DataLimiter {
+    engine: Arc<Engine>,
+    cluster: Arc<Cluster>,
+    executor: Arc<Executor>,
+    gc: Arc<GcService>,
+    /// Whether the node holds too much, and has no key left that it may evict itself.
+    pub(super) needs_peer_eviction: AtomicBool,
+}
+
+impl DataLimiter {
+    pub(super) fn new(executor: &Arc<Executor>, gc: &Arc<GcService>) -> DataLimiter {
+        DataLimiter {
+            engine: executor.engine.clone(),
+            cluster: executor.cluster.clone(),
+            executor: executor.clone(),
+            gc: gc.clone(),
+            needs_peer_eviction: AtomicBool::new(false),
+        }
+    }
+
+    /// The memory and disk that a member last reported to use, and its limits.
+    pub(crate) fn usage_of(&self, node: NodeId) -> MemberUsage {
+        match self.cluster.gossip_view(node, self.cluster.monotonic_now()) {
+            Some(view) => view.report.and_then(|report| report.fullness).unwrap_or_default(),
+            None => self.engine.usage(),
+        }
+    }
+
     /// Sets `maxdisk` and the eviction policy of the default keyspace.
     pub fn set_data_limits(&self, maxdisk: u64, policy: EvictionPolicy) {
         self.engine.set_data_limits(maxdisk, policy);
@@ -66,12 +97,12 @@ impl Node {
         let (memory_max, log_max) = limits.eviction_thresholds(paged, self.head_start(&topology));
         let is_stalled = limits.memory > 0
             && total(|size| size.tombstones) > limits.memory / TOMBSTONES_DIVISOR
-            && !self.repair.can_purge_without_all_members()
+            && !self.gc.can_purge_without_all_members()
             && (self
                 .cluster
                 .peers()
                 .any(|peer| !self.cluster.routes.reachability(peer).is_linked())
-                || self.repair.tombstone_backlog().is_some());
+                || self.gc.tombstone_backlog().is_some());
         let must_evict = evicts && !is_stalled && (memory > memory_max || log > log_max);
         self.needs_peer_eviction.store(must_evict && self.is_out_of_victims(), Ordering::Relaxed);
         let has_order = |order| policies.iter().any(|policy| policy.order(true) == Some(order));
@@ -151,9 +182,9 @@ impl Node {
             topology.placement(vnode).names(me) || self.engine.store.counts(vnode).key_count > 0
         };
         let own_vnodes = all.clone().filter(has_data).count();
-        let peers = self.member_statuses().into_iter().filter(|member| member.node != me);
+        let peers = topology.members().iter().filter(|member| member.node != me);
         peers.fold(own, |limits, member| {
-            let usage = member.report.and_then(|report| report.fullness).unwrap_or_default();
+            let usage = self.usage_of(member.node);
             let its = DataLimits { memory: usage.memory.limit, disk: usage.disk.limit };
             limits.within(own_vnodes, its, vnodes_of(member.node))
         })

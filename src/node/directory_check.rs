@@ -295,7 +295,7 @@ impl DirectoryCheck {
         change(&mut after);
         if after.resets != before.resets {
             self.close_links();
-            if self.repair.reset_common_watermarks()? {
+            if self.repair.gc.reset_common_watermarks()? {
                 warn!(
                     "a data directory has returned after the loss of several disks; keeping all of \
                      its keys, also those that were deleted meanwhile"

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use crate::common::clock;
 use kvorum_base::id::{MemberIndex, NodeId};
-use kvorum_base::time::MonotonicMs;
 use kvorum_membership::gossip::{Effect, Gossip, MemberState, Options};
 use kvorum_membership::heartbeat::{GossipReport, Message};
 use kvorum_membership::peer_state::{PeerStateMachine, Suspicion};
@@ -20,10 +19,6 @@ use super::Node;
 use super::cluster::capabilities::Capability;
 use super::cluster::disk_state::DiskStatus;
 use super::cluster::members::state_name;
-
-/// Minimum time that this node is not quorum-eligible after a long process pause, so that it first
-/// detects the links that broke meanwhile.
-const INELIGIBLE_AFTER_PAUSE_MS: u64 = 1_000;
 
 /// How long a node that returns from a disk stall waits for links to its live peers.
 const RELINK_WAIT_MS_MAX: u64 = 5_000;
@@ -93,7 +88,7 @@ impl Node {
         let live = self.cluster.live_reports();
         let has_links = !live.is_empty() && live.into_keys().all(is_linked);
         if has_links || self.cluster.monotonic_now().since(since) >= RELINK_WAIT_MS_MAX {
-            self.catch_up_after_absence();
+            self.repair.pending_sync.catch_up_after_absence();
             self.cluster.disk.update(|status| {
                 status.relinking_since = None;
                 self.update_client_gate(status);
@@ -111,7 +106,7 @@ impl Node {
             Ok(message) => {
                 let now = self.cluster.monotonic_now();
                 if let Some(index) = self.cluster.routes.index(peer) {
-                    self.on_peer_epoch(index, Epoch(message.own.epoch));
+                    self.topology.on_peer_epoch(index, Epoch(message.own.epoch));
                     if message.own.is_busy {
                         self.replication.on_peer_busy(index, now);
                     }
@@ -149,7 +144,7 @@ impl Node {
             gossip.on_reached(peer);
             // Gossip reports only changes, and a member starts as alive.
             let is_alive = gossip.state(peer) == Some(MemberState::Alive);
-            self.repair.update_pending_sync_for(0..0, |pending, _| {
+            self.repair.pending_sync.update_for(0..0, |pending, _| {
                 pending.on_heartbeats(peer, is_alive);
                 pending.on_linking(peer);
             });
@@ -205,7 +200,7 @@ impl Node {
                 if matches!(state, MemberState::Suspect) {
                     self.metrics.suspicions.bump();
                 }
-                self.repair.update_pending_sync_for(0..0, |pending, _| {
+                self.repair.pending_sync.update_for(0..0, |pending, _| {
                     pending.on_heartbeats(node, state == MemberState::Alive)
                 });
                 if let Some(index) = self.cluster.routes.index(node) {
@@ -244,12 +239,6 @@ impl Node {
         }
         self.metrics.sleeps.bump();
         warn!(ms, "process was paused; not counting toward quorums until caught up");
-        self.catch_up_after_absence();
-    }
-
-    /// Leaves the quorums until this node has compared its vnodes with the reachable peers.
-    pub(super) fn catch_up_after_absence(&self) {
-        let until = MonotonicMs(self.cluster.monotonic_now().0 + INELIGIBLE_AFTER_PAUSE_MS);
-        self.repair.update_pending_sync(|pending, out| pending.on_process_pause(until, out));
+        self.repair.pending_sync.catch_up_after_absence();
     }
 }

@@ -11,9 +11,9 @@ use kvorum_peer::address_book::AddressHint;
 use kvorum_peer::identity::RemoteIdentity;
 use kvorum_peer::inbox::GossipHelloOutcome;
 use kvorum_ring::member::{Address, Member};
-use kvorum_ring::topology::{Epoch, Topology};
-use kvorum_runtime::task::{block_in_place, spawn_blocking};
-use kvorum_runtime::{debug, error, warn};
+use kvorum_ring::topology::Topology;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::{debug, warn};
 
 use super::Node;
 
@@ -44,8 +44,8 @@ impl Node {
             && epoch > self.cluster.topology().epoch()
             && !self.cluster.config_check.is_removed()
         {
-            self.mark_removed();
-            self.queue_removal(epoch);
+            self.topology.mark_removed();
+            self.topology.queue_removal(epoch);
         }
         let hints = self.cluster.on_gossip_hello(peer, from, hello);
         GossipHelloOutcome { is_not_member, hints }
@@ -59,25 +59,6 @@ impl Node {
         {
             let at = Address { host: own.host, port: own.client_port };
             self.unknown_member.send_replace(Some((at, epoch)));
-        }
-    }
-
-    /// Marks this node as no longer a member.
-    pub(super) fn mark_removed(&self) {
-        if !self.cluster.config_check.mark_removed() {
-            return;
-        }
-        error!("this node was removed from the cluster; it no longer counts toward quorums");
-        self.cluster.update_local_state(&self.engine);
-        self.replication.broadcast_status(&self.engine);
-    }
-
-    /// Persists the removal in the data directory. Must run on the runtime.
-    pub(super) fn persist_removal(&self, epoch: Epoch) {
-        // This writes to disk, so move the runtime's other tasks to another thread.
-        let persisted = block_in_place(|| self.engine.node_state.record_decommission(epoch));
-        if let Err(why) = persisted {
-            warn!(%why, "cannot persist this node's removal from the cluster");
         }
     }
 

@@ -58,7 +58,7 @@ impl<'a> HealthProbe<'a> {
         let (groups, limits) = (linear.views(), engine.data_limits());
         let mut awaited = cluster.unsettled.read(|pending| pending.recovery().awaited_peers());
         awaited.extend(cluster.meta_awaited.lock().iter());
-        let hints_max = repair.hints_limit().saturating_mul(HINTS_PERCENT_MAX) / 100;
+        let hints_max = repair.hints.hints_limit().saturating_mul(HINTS_PERCENT_MAX) / 100;
         let can_read = !engine.is_loading() && !cluster.disk.status().verdict.is_stalled;
         let leaderless = groups.iter().filter(|group| group.leader.is_none());
         let markers = if can_read { self.marker_values(RESTORE_MARKER) } else { Vec::new() };
@@ -78,7 +78,7 @@ impl<'a> HealthProbe<'a> {
             maxmemory: limits.memory,
             maxdisk: limits.disk,
             are_hints_nearly_full: self.node.metrics.hints_bytes.value() > hints_max,
-            tombstones: repair.tombstone_backlog().map(|backlog| backlog.to_string()),
+            tombstones: repair.gc.tombstone_backlog().map(|backlog| backlog.to_string()),
             certificate_days: None,
             log_error: engine.attached().iter().chain([engine]).find_map(|one| one.log_error()),
             rejections: if can_read { self.rejections() } else { Vec::new() },
@@ -98,7 +98,11 @@ impl<'a> HealthProbe<'a> {
                 && (group.is_loading || group.has_amnesia || !group.voters.contains(&me))
         };
         groups.iter().any(abstains)
-            || self.node.topology_view().is_some_and(|it| it.has_amnesia && it.voters.contains(&me))
+            || self
+                .node
+                .topology
+                .topology_view()
+                .is_some_and(|it| it.has_amnesia && it.voters.contains(&me))
     }
 
     /// The prefix of each keyspace, the default one first.
@@ -115,7 +119,8 @@ impl<'a> HealthProbe<'a> {
     }
 
     fn is_in_charge_of(&self, vnode: VnodeId) -> bool {
-        self.node.executor.router.leader_or_coordinator(vnode) == Some(self.node.cluster.id())
+        self.node.executor.router.locator.leader_or_coordinator(vnode)
+            == Some(self.node.cluster.id())
     }
 
     /// What this node would reject now in the vnodes that it coordinates or leads.
@@ -125,7 +130,7 @@ impl<'a> HealthProbe<'a> {
             let (quorum, mut counts) = (self.node.cluster.quorum_of(prefix), BTreeMap::new());
             for vnode in self.vnodes_of(prefix).filter(|vnode| self.is_in_charge_of(*vnode)) {
                 let rejection = match self.node.executor.groups.contains(vnode) {
-                    true => write_rejection(&self.node.executor.router.engine_of(vnode)),
+                    true => write_rejection(&self.node.executor.router.locator.engine_of(vnode)),
                     false => self.replica_rejection(vnode, quorum).or(main_error),
                 };
                 rejection.into_iter().for_each(|how| *counts.entry(how).or_insert(0) += 1);
@@ -170,9 +175,9 @@ impl<'a> HealthProbe<'a> {
         if !self.is_in_charge_of(vnode) {
             return Vec::new();
         }
-        let (engine, mut batch) = (executor.router.engine_of(vnode), executor.batch());
+        let (engine, mut batch) = (executor.router.locator.engine_of(vnode), executor.batch());
         executor.begin(&mut batch);
-        batch.now = executor.router.read_time_of(vnode, batch.now);
+        batch.now = executor.router.locator.read_time_of(vnode, batch.now);
         let read = engine.run_loading_blocking(&mut batch, |batch| {
             engine.store.read(vnode, batch.now, |keys| {
                 let mut values = Vec::new();
@@ -192,7 +197,7 @@ impl<'a> HealthProbe<'a> {
     /// The cluster as this node sees it, with the `reports` of the members. It waits for no disk.
     pub fn facts(&self, mut reports: BTreeMap<NodeId, HealthReport>) -> ClusterFacts {
         let (node, topology) = (self.node, &self.topology);
-        let (statuses, view) = (node.member_statuses(), node.topology_view());
+        let (statuses, view) = (node.member_statuses(), node.topology.topology_view());
         let addresses = node.cluster.client_addresses();
         let members = statuses.iter().filter_map(|status| {
             let member = topology.member(status.node)?.clone();
@@ -248,7 +253,7 @@ impl<'a> HealthProbe<'a> {
         let (cluster, topology, vnodes) =
             (&self.node.cluster, &self.topology, self.vnodes_of(prefix));
         let is_uncoordinated = |vnode: &VnodeId| {
-            let node = self.node.executor.router.leader_or_coordinator(*vnode);
+            let node = self.node.executor.router.locator.leader_or_coordinator(*vnode);
             has_routes && node.is_none_or(|node| !cluster.reachability(node).is_linked())
         };
         let scope = topology.scope_of(topology.keyspaces().ring_of(prefix));

@@ -21,6 +21,8 @@
 //!  linear       the Raft groups of level `linear`
 //!  repair       anti-entropy, hinted handoff, tombstone GC, recovery
 //!  regions      handover between regions, and the order of their messages
+//!  data_limits  `maxmemory` and `maxdisk`
+//!  topology     changes of members, keyspaces and users
 //!  backup       all keys of the cluster, for `kvorum backup`
 //! ```
 //!
@@ -88,6 +90,7 @@ use common::options::Options;
 use common::reply_queue::ReplyQueue;
 use common::watched_keys::WatchedKeys;
 use common::{Request, RequestOutcome, Submitted};
+use data_limits::DataLimiter;
 use engine::Engine;
 use engine::data_loss::DataLoss;
 use pubsub::PubSub;
@@ -95,6 +98,7 @@ use pubsub::monitor::RequestOrigin;
 use repair::RepairService;
 use replication::Replication;
 use request::Executor;
+use topology::TopologyService;
 
 /// Interval between checks for timeouts and expired keys.
 const TICK: Duration = Duration::from_millis(50);
@@ -105,16 +109,9 @@ const STATS_EVERY_TICKS: u32 = 10;
 /// One running node. Each of its components uses only those declared before it.
 pub struct Node {
     metrics: Arc<Metrics>,
-    meta: topology::meta_driver::MetaDriver,
-    prefix_search: topology::prefix_move::PrefixSearch,
-    users: topology::users::UserReplication,
     busy: busy_detector::BusyDetector,
-    /// Whether the node holds too much, and has no key left that it may evict itself.
-    needs_peer_eviction: AtomicBool,
     /// Set while the node loads its data or has stepped down.
     may_reject_clients: AtomicBool,
-    /// Held while a topology is applied.
-    apply_lock: tokio::sync::Mutex<()>,
     /// The users in force, and the security logs.
     pub access: Arc<AccessControl>,
     /// The local store and WAL.
@@ -135,8 +132,12 @@ pub struct Node {
     /// A node that is not in this node's topology but has a later one, and the epoch of that.
     pub unknown_member: tokio::sync::watch::Sender<Option<(Address, Epoch)>>,
     regions: Arc<regions::RegionService>,
+    /// Applies `maxmemory` and `maxdisk`.
+    pub limiter: Arc<DataLimiter>,
+    /// Changes the members, keyspaces and users.
+    pub topology: Arc<TopologyService>,
     /// Its parts of the running backups.
-    pub backups: backup::Backups,
+    pub backups: Arc<backup::Backups>,
 }
 
 impl std::fmt::Debug for Node {
@@ -179,14 +180,11 @@ impl Node {
         let repair = Arc::new(RepairService::new(&executor, &options));
         let linear = Arc::new(linear::LinearService::new(&executor, options.clone()));
         linear.prepare(&cluster.topology());
-        let apply_lock = tokio::sync::Mutex::new(());
-        let meta = topology::meta_driver::MetaDriver::new(
-            options.contract,
-            options.remove_lost_after_ms,
-            (options.region, options.zone),
-        );
+        let regions = regions::RegionService::new(&executor, &repair);
+        let limiter = Arc::new(DataLimiter::new(&executor, &repair.gc));
+        let topology =
+            TopologyService::new(&executor, &linear, &repair, &regions, &limiter, options);
         Arc::new(Node {
-            meta,
             directory_check: Arc::new(directory_check::DirectoryCheck {
                 engine: engine.clone(),
                 cluster: cluster.clone(),
@@ -197,16 +195,14 @@ impl Node {
                 history: resume_history::ResumeHistory::default(),
             }),
             unknown_member: tokio::sync::watch::Sender::new(None),
-            regions: regions::RegionService::new(&executor, &repair),
-            backups: backup::Backups::new(&engine.node_state),
-            prefix_search: topology::prefix_move::PrefixSearch::default(),
-            users: topology::users::UserReplication::default(),
+            regions,
+            limiter,
+            topology: Arc::new(topology),
+            backups: Arc::new(backup::Backups::new(&executor, &linear, &repair)),
             busy: busy_detector::BusyDetector::new(),
-            needs_peer_eviction: AtomicBool::new(false),
             may_reject_clients: AtomicBool::new(true),
             access: executor.local.access.clone(),
             metrics,
-            apply_lock,
             engine,
             cluster,
             replication,
@@ -243,9 +239,9 @@ impl Node {
             has_remote_parts: self.engine.node_state.partial_repair().is_remote,
             abandoned: declared_dead,
         };
-        self.repair.update_pending_sync(|pending, out| {
-            pending.on_start(&past, self.cluster.monotonic_now(), out)
-        });
+        self.repair
+            .pending_sync
+            .update(|pending, out| pending.on_start(&past, self.cluster.monotonic_now(), out));
         self.repair.begin_recovery(losses);
         self.repair.recover_if_new()?;
         self.repair.resend_after_start();
@@ -270,10 +266,10 @@ impl Node {
         self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();
         let repair = self.repair.clone();
-        spawn(async move { repair.writer_change_loop().await });
+        spawn(async move { repair.barriers.writer_change_loop().await });
         spawn(self.regions.clone().run());
         let repair = self.repair.clone();
-        spawn(async move { repair.handoff_loop().await });
+        spawn(async move { repair.hints.handoff_loop().await });
         let (engine, cluster) = (self.engine.clone(), self.cluster.clone());
         spawn(async move { engine.scrub_trees_loop(|| cluster.replica_vnodes().collect()).await });
         let freeing = self.engine.clone();
@@ -289,14 +285,14 @@ impl Node {
         let expiring = self.executor.clone();
         spawn(async move { expiring.expire_loop().await });
         spawn(request::shard::stray_keys::StrayKeyMover::new(self.executor.clone()).run());
-        let collecting = self.repair.clone();
+        let collecting = self.repair.gc.clone();
         spawn(async move { collecting.tombstone_gc_loop().await });
         self.cluster.wait_for_peer_contact().await;
-        self.repair.update_pending_sync(PendingSync::on_handshakes_done);
+        self.repair.pending_sync.update(PendingSync::on_handshakes_done);
         self.repair.poll_config_check();
-        self.check_fenced();
-        self.spawn_meta();
-        self.start_users().await;
+        self.topology.check_fenced();
+        self.topology.spawn_meta();
+        self.topology.start_users().await;
         self.engine.loading.store(false, Ordering::Release);
         self.cluster.disk.update(|status| self.update_client_gate(status));
         Ok(())
@@ -323,13 +319,13 @@ impl Node {
     /// Hands coordination of this node's vnodes over to other replicas. Call before closing the
     /// listener.
     pub async fn leave(&self) {
-        tokio::join!(self.linear.leave(), self.resign_meta_leadership());
+        tokio::join!(self.linear.leave(), self.topology.resign_meta_leadership());
         self.executor.leave().await;
     }
 
     /// Sends what is queued and closes all links.
     pub async fn shutdown(&self) {
-        self.stop_applying_topologies().await;
+        self.topology.stop_applying_topologies().await;
         self.executor.release_blocked().await;
         self.linear.shut_down().await;
         self.announce_shutdown();
@@ -357,7 +353,7 @@ impl Node {
             self.executor.router.poll_handover_queue(&mut batch);
             self.repair.poll_log_health();
             for peer in self.replication.tick() {
-                self.repair.update_pending_sync(|pending, _| pending.on_backlog_dropped(peer));
+                self.repair.pending_sync.update(|pending, _| pending.on_backlog_dropped(peer));
             }
             self.replication.update_peer_formats(&self.engine);
             self.repair.poll_config_check();
@@ -373,10 +369,10 @@ impl Node {
             ticks.set_period(TICK * step);
             if is_stats_tick || !self.engine.idle.is_idle() {
                 self.engine.poll_memory(is_stats_tick && !is_resting);
-                self.poll_data_limits();
+                self.limiter.poll_data_limits();
             }
             reads.poll(&self.executor);
-            self.evict_for_full_peers(&mut batch).await;
+            self.limiter.evict_for_full_peers(&mut batch).await;
             if is_stats_tick {
                 self.engine.update_maintenance_metrics();
                 self.engine.measure_usage();
@@ -404,10 +400,14 @@ impl Node {
         let place = || ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
         let outcome = match request.spec.run {
             ExecKind::Admin(AdminCommand::Cluster | AdminCommand::Join) => {
-                self.execute_cluster_command(request, out, place)
+                self.topology.execute_cluster_command(request, out, place)
             }
-            ExecKind::Admin(AdminCommand::Keyspace) => self.execute_keyspace(request, out, place),
-            ExecKind::Admin(AdminCommand::Linear) => self.execute_linear(request, out, place),
+            ExecKind::Admin(AdminCommand::Keyspace) => {
+                self.topology.execute_keyspace(request, out, place)
+            }
+            ExecKind::Admin(AdminCommand::Linear) => {
+                self.topology.execute_linear(request, out, place)
+            }
             ExecKind::Admin(what) => self.repair.execute(batch, request, what, out, place),
             _ => self.executor.router.execute(batch, request, out, &mut { place }),
         };

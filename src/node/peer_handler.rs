@@ -130,7 +130,7 @@ impl PeerHandler for NodePeerHandler {
         let keyspaces = || node.linear.keyspace_summary();
         node.cluster.check_peer_config(&node.engine.node_state, index, &handshake, &keyspaces)?;
         let supports_users = handshake.capabilities.has(Capability::Users);
-        node.check_peer_users(supports_users)?;
+        node.topology.check_peer_users(supports_users)?;
         node.cluster
             .routes
             .set_allows_together(index, handshake.capabilities.has(Capability::LayoutTogether));
@@ -173,7 +173,7 @@ impl PeerHandler for NodePeerHandler {
             node.cluster.update_local_state(&node.engine);
         }
         if supports_users {
-            node.expect_users(peer);
+            node.topology.expect_users(peer);
         }
         node.replication.record_link_up(index);
         node.on_peer_linked(peer, index, life, handshake.is_lossy);
@@ -186,13 +186,13 @@ impl PeerHandler for NodePeerHandler {
             node.cluster.on_replaced(index, &node.engine);
         }
         node.replication.send_status(index, &node.engine);
-        node.on_peer_epoch(index, handshake.epoch);
+        node.topology.on_peer_epoch(index, handshake.epoch);
         node.linear.on_link_up(peer);
-        node.on_meta_link_up(index, handshake.epoch > Epoch(0));
+        node.topology.on_meta_link_up(index, handshake.epoch > Epoch(0));
         if supports_users {
-            node.send_users(peer);
+            node.topology.send_users(peer);
         }
-        node.repair.on_gc_link_up(index);
+        node.repair.gc.on_gc_link_up(index);
         node.regions.on_link_up(peer);
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
         node.metrics.connected_peers.add(1);
@@ -202,14 +202,14 @@ impl PeerHandler for NodePeerHandler {
 
     fn on_link_down(&self, peer: NodeId, reason: &DownReason) {
         let node = &self.node;
-        node.on_users_link_down(peer);
+        node.topology.on_users_link_down(peer);
         let Some(index) = node.cluster.routes.index(peer) else { return };
         debug!(%peer, %reason, "peer disconnected");
         node.metrics.connected_peers.sub(1);
         node.metrics.peer_links_lost.bump();
         node.pubsub.link_down(index);
         node.repair.end_stream(index);
-        node.repair.stop_exchanges_with(index);
+        node.repair.exchanges.stop_exchanges_with(index);
         let goodbye = *reason == DownReason::Goodbye;
         node.repair.update_peer_state(index, |peer, now| match goodbye {
             true => peer.on_goodbye(now),
@@ -219,15 +219,15 @@ impl PeerHandler for NodePeerHandler {
             node.repair.on_peer_dead(index);
         }
         node.regions.on_link_down(peer);
-        node.check_fenced();
+        node.topology.check_fenced();
         let mut batch = node.executor.batch();
         node.executor.begin(&mut batch);
-        node.executor.router.drop_blocked_of_peer(index);
+        node.executor.drop_blocked_of_peer(index);
         node.executor.on_stream_lost(&mut batch, index);
         node.executor.coordinator.on_operations_link_lost(&mut batch, index);
         node.executor.router.on_stepped_back(&mut batch, index);
         node.executor.router.on_unfollowed(&mut batch, index, node.cluster.peers());
-        node.repair.on_hint_link_lost(index);
+        node.repair.hints.on_hint_link_lost(index);
         node.executor.spawn_commit(batch);
     }
 
@@ -431,7 +431,7 @@ impl Node {
             return false;
         }
         reader.pending_handshake = None;
-        self.repair.update_pending_sync(PendingSync::on_peer_met);
+        self.repair.pending_sync.update(PendingSync::on_peer_met);
         true
     }
 
@@ -491,10 +491,10 @@ impl Node {
                 self.on_put_with_watermark(reader, (peer, gc_watermark), id, vnode, record);
             }
             Message::EntryRequest { id, key } => {
-                self.repair.exchanges.mailbox(peer).post_entry_request(id, key);
+                self.repair.exchanges.mailboxes.of(peer).post_entry_request(id, key);
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
-            Message::AuthorProgress { body } => self.repair.on_progress_report(peer, body),
+            Message::AuthorProgress { body } => self.repair.gc.on_progress_report(peer, body),
             Message::ReadReport { reads } => record_report(&self.executor, reads, batch.now),
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
@@ -503,10 +503,10 @@ impl Node {
                 reader.is_void = !self.directory_check.on_resume_points(peer, body);
             }
             Message::Barrier { id, target, is_link_new } => {
-                self.repair.on_barrier(peer, id, target, is_link_new)
+                self.repair.barriers.on_barrier(peer, id, target, is_link_new)
             }
             Message::BarrierPassed { id, is_cut_off } => {
-                self.repair.on_barrier_passed(peer, id, is_cut_off)
+                self.repair.barriers.on_barrier_passed(peer, id, is_cut_off)
             }
             Message::KnownWritesRequest => {
                 let body = &self.repair.known_writes(peer).encode();
@@ -514,15 +514,19 @@ impl Node {
             }
             Message::TxnsOmitted => self.repair.on_txns_omitted(peer),
             Message::KnownWrites { body } => self.repair.on_known_writes(peer, body),
-            Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
+            Message::GcWatermarks { body } => self.repair.gc.on_gc_watermarks(peer, body),
             Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
-                Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),
-                Some(PendingRpc::Transfer(shipped)) => self.repair.on_transfer_ack(&shipped),
+                Some(PendingRpc::Hint(sent)) => self.repair.hints.on_hint_ack(&sent, ok),
+                Some(PendingRpc::Transfer(shipped)) => {
+                    self.repair.exchanges.on_transfer_ack(&shipped)
+                }
                 Some(PendingRpc::Quorum(_)) | None => {
                     self.executor.coordinator.on_put_ack(batch, peer, id, ok);
                 }
             },
-            Message::Tree { vnode, body, .. } => self.repair.on_tree_message(peer, vnode, body),
+            Message::Tree { vnode, body, .. } => {
+                self.repair.exchanges.on_tree_message(peer, vnode, body)
+            }
             Message::Status { body } => self.on_status(batch, peer, &StatusMessage::decode(body)),
             Message::Resume { after, gap } => self.repair.on_stream_resumed(peer, after, gap),
             Message::CaughtUp { .. } => {
@@ -533,9 +537,9 @@ impl Node {
             }
             Message::FallenBehind => {
                 reader.waiting.lock().cancel_caught_up();
-                self.repair.update_pending_sync(|pending, _| {
-                    pending.on_fallen_behind(self.cluster.routes.node(peer))
-                });
+                self.repair
+                    .pending_sync
+                    .update(|pending, _| pending.on_fallen_behind(self.cluster.routes.node(peer)));
             }
             Message::GapRepaired { after } => {
                 self.replication.on_settled(peer, after);
@@ -545,11 +549,11 @@ impl Node {
                 self.pubsub.on_peer_subscriptions(batch, peer, upto, body);
             }
             Message::SubscriptionsAck { upto } => self.pubsub.on_subscriptions_ack(peer, upto),
-            Message::Topology { body } => self.on_topology_message(peer, body),
+            Message::Topology { body } => self.topology.on_topology_message(peer, body),
             Message::Linear { body } => {
                 self.linear.on_message(self.cluster.routes.node(peer), body)
             }
-            Message::Meta { body } => self.on_meta_message(peer, body),
+            Message::Meta { body } => self.topology.on_meta_message(peer, body),
             Message::Region { body } => self.regions.on_message(peer, body),
             Message::Publish { kind: SCRIPT_DENIAL, channel, text } => {
                 let by = self.executor.inflight.client_of_forward(batch, text);
@@ -660,7 +664,7 @@ impl Node {
         self.cluster.set_log_failing(peer, status.is_log_failing);
         self.cluster.set_far_behind(peer, status.repair.is_far_behind);
         let node = self.cluster.routes.node(peer);
-        self.repair.update_pending_sync_for(0..0, |pending, out| {
+        self.repair.pending_sync.update_for(0..0, |pending, out| {
             pending.on_status(node, status.is_eligible);
             pending.on_repair_status(node, status.repair, out);
         });
@@ -668,10 +672,10 @@ impl Node {
             self.cluster.on_step_back_request(peer);
         }
         self.repair.update_peer_state(peer, |peer, now| peer.on_status(status.is_eligible, now));
-        self.on_topology_status(peer, status);
+        self.topology.on_topology_status(peer, status);
         self.cluster.mark_contacted(peer);
         if status.is_eligible {
-            self.repair.exchanges.mailbox(peer).wake();
+            self.repair.exchanges.mailboxes.of(peer).wake();
         }
         if status.stepped_back {
             self.executor.router.on_stepped_back(batch, peer);
@@ -718,7 +722,7 @@ impl Node {
             && let Some(complete) = reader.partial_records.pop_front()
         {
             let repair = self.repair.clone();
-            let pass_on = move |vnode| repair.schedule_propagation(vnode);
+            let pass_on = move |vnode| repair.gc.schedule_propagation(vnode);
             let link = (reader.announced_lossy, reader.waiting.clone());
             self.executor.receiver.merge_large_record(peer, complete, link, pass_on);
         }
@@ -733,16 +737,16 @@ impl Node {
         vnode: VnodeId,
         part: &[u8],
     ) {
-        self.repair.on_part_received(peer, vnode, part.len());
+        self.repair.exchanges.on_part_received(peer, vnode, part.len());
         match self.executor.receiver.add_state_part(&mut reader.arriving_state, part) {
             Ok(None) => reader.batch.to(peer).send(&Message::PutAck { id, ok: true }),
             Ok(Some(assembly)) => {
                 let (node, link) = (self.clone(), self.replication.outbox(peer));
                 let done = move |merged: MergeResult| {
                     if merged.is_orphan {
-                        node.repair.schedule_propagation(vnode);
+                        node.repair.gc.schedule_propagation(vnode);
                     }
-                    node.repair.on_entry_received(peer, 0);
+                    node.repair.exchanges.on_entry_received(peer, 0);
                     let ack = Message::PutAck { id, ok: merged.is_stored };
                     link.into_iter().for_each(|link| _ = link.send(&ack));
                 };
@@ -763,7 +767,7 @@ impl Node {
     fn on_replication_ack(&self, batch: &mut Batch, peer: MemberIndex, upto: u64, except: &[u64]) {
         if self.executor.coordinator.on_replication_ack(batch, peer, upto, except) {
             self.repair.check_caught_up(peer);
-            self.repair.exchanges.mailbox(peer).wake();
+            self.repair.exchanges.mailboxes.of(peer).wake();
         }
     }
 
@@ -780,13 +784,13 @@ impl Node {
     ) {
         let merged = self.executor.receiver.merge_direct(batch, vnode, record, peer_watermark);
         if merged.is_orphan {
-            self.repair.schedule_propagation(vnode);
+            self.repair.gc.schedule_propagation(vnode);
         }
         if merged.is_new_txn {
             self.repair.on_txn_outside_stream(peer, vnode);
         }
         if id & PUT_FROM_EXCHANGE != 0 {
-            self.repair.on_entry_received(peer, record.len());
+            self.repair.exchanges.on_entry_received(peer, record.len());
         }
         if id != PUT_NO_ACK {
             let is_eligible =

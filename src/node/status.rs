@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use kvorum_base::id::NodeId;
-use kvorum_base::size::format_bytes;
 use kvorum_base::time::UnixMs;
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_membership::gossip::{GossipView, MemberState};
@@ -68,7 +67,7 @@ impl Node {
             is_disk_stalled: disk.is_stalled || disk.must_step_down,
             fullness: Some(self.engine.usage()),
             region_lag_ms: self.own_region_lag_ms(),
-            needs_eviction: self.needs_peer_eviction.load(Ordering::Relaxed),
+            needs_eviction: self.limiter.needs_peer_eviction.load(Ordering::Relaxed),
             ..own
         }
     }
@@ -104,24 +103,6 @@ impl Node {
             fullest(all.iter().filter_map(|one| Some((one.node, part(one.report?.fullness?)))))
         };
         [of(|usage| usage.memory), of(|usage| usage.disk)]
-    }
-
-    /// One line for each member that cannot write to its disk, and so holds up a change of members.
-    pub(super) fn disk_stall_lines(&self) -> Vec<String> {
-        let line = |member: MemberStatus| {
-            let disk = member.report.and_then(|own| own.fullness).unwrap_or_default().disk;
-            // The WAL may still have preallocated space while no topology can be saved.
-            let is_full = disk.is_full();
-            let usage = match disk.limit {
-                0 => String::new(),
-                limit => format!(" ({} of {} used)", format_bytes(disk.used), format_bytes(limit)),
-            };
-            let node = member.node;
-            (is_full || self.cluster.is_log_failing(node, &self.engine)).then(|| {
-                format!("{node} cannot write to its disk{usage}: vnodes that need it wait")
-            })
-        };
-        self.member_statuses().into_iter().filter_map(line).collect()
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
@@ -162,8 +143,8 @@ impl Node {
             suspected_by,
             lag_changes: lag.changes,
             lag_ms: lag.ms,
-            hints: self.repair.hints_for(node).0 as u64,
-            last_exchange: self.repair.last_exchange(node),
+            hints: self.repair.hints.hints_for(node).0 as u64,
+            last_exchange: self.repair.exchanges.last_exchange(node),
         }
     }
 }

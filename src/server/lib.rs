@@ -53,7 +53,7 @@ const REPORT_THREADS_MAX: usize = 16;
 /// Passes the runtime settings to the node.
 fn apply_settings(node: &Node, settings: &Settings) {
     node.engine.set_maxmemory(settings.maxmemory);
-    node.set_data_limits(settings.maxdisk, settings.maxmemory_policy);
+    node.limiter.set_data_limits(settings.maxdisk, settings.maxmemory_policy);
     node.engine.set_fsync(settings.fsync);
     node.cluster.disk.set_timeout(settings.disk_stall_timeout);
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);

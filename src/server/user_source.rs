@@ -62,7 +62,7 @@ pub async fn start_access_control(
             io::Error::other(format!("cannot open the audit log {}: {why}", path.display()))
         })?;
     }
-    node.load_users(file).await?;
+    node.topology.load_users(file).await?;
     match node.access.table().has_users() && settings.is_peer_port_open() {
         true => Err(SetupError(OPEN_PEER_PORT.to_owned()).into()),
         false => Ok(()),

@@ -8,6 +8,7 @@ mod dependencies;
 mod determinism;
 mod exports;
 mod manual;
+mod method_counts;
 mod mutants;
 mod packages;
 mod rules;

@@ -41,6 +41,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "linear",
             "repair",
             "regions",
+            "data_limits",
             "topology",
             "backup",
             PARENT,
@@ -64,9 +65,6 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
 
 /// The upward imports that are allowed: a path prefix, and the sublayer that it may use.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // Extend `Node`.
-    ("node/topology/", PARENT),
-    ("node/backup/", PARENT),
     // Calls the handler of each command.
     ("server/session/dispatch.rs", "handlers"),
 ];
@@ -147,7 +145,7 @@ mod tests {
             ("storage/log/tests/lane.rs", "use crate::store::Store;"),
             ("storage/log/lane.rs", "#[cfg(test)]\nmod tests {\n    use crate::store::Store;\n}"),
             ("ring/a/b.rs", "use super::super::c;"),
-            ("node/topology/apply.rs", "use crate::Node;"),
+            ("node/topology/apply.rs", "use crate::repair::RepairService;"),
             ("server/session/mod.rs", "use super::Server;"),
             ("server/session/dispatch.rs", "use crate::handlers::info;"),
         ] {

@@ -17,13 +17,18 @@ mod plan;
 pub mod run;
 mod source;
 
+use crate::cluster::Cluster;
+use crate::engine::Engine;
+use crate::linear::LinearService;
+use crate::repair::RepairService;
+use crate::replication::Replication;
+use crate::request::Executor;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::lock::Mutex;
-use kvorum_storage::node_state::NodeState;
 
 use backlog::BacklogUsage;
 use source::Capture;
@@ -44,15 +49,35 @@ pub enum BackupTolerance {
 
 /// This node's parts of the running backups, and the time of the last good one.
 pub struct Backups {
+    engine: Arc<Engine>,
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    executor: Arc<Executor>,
+    linear: Arc<LinearService>,
+    repair: Arc<RepairService>,
     captures: Mutex<BTreeMap<u64, Arc<Capture>>>,
     backlogs: Arc<BacklogUsage>,
     last_ms: AtomicU64,
 }
 
 impl Backups {
-    pub(super) fn new(state: &NodeState) -> Backups {
-        let last_ms = AtomicU64::new(state.last_backup().0);
-        Backups { captures: Mutex::default(), backlogs: Arc::default(), last_ms }
+    pub(super) fn new(
+        executor: &Arc<Executor>,
+        linear: &Arc<LinearService>,
+        repair: &Arc<RepairService>,
+    ) -> Backups {
+        let last_ms = AtomicU64::new(executor.engine.node_state.last_backup().0);
+        Backups {
+            engine: executor.engine.clone(),
+            cluster: executor.cluster.clone(),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            linear: linear.clone(),
+            repair: repair.clone(),
+            captures: Mutex::default(),
+            backlogs: Arc::default(),
+            last_ms,
+        }
     }
 
     /// When the last good backup began, of those that this node was told of; 0 without any.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::Node;
+use super::Backups;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::wire::Cursor;
 use kvorum_linear::replica::GroupRoute;
@@ -25,35 +25,35 @@ pub(super) struct BackupPlan {
 impl BackupPlan {
     /// Errors are reply lines.
     pub(super) async fn new(
-        node: &Arc<Node>,
+        backups: &Arc<Backups>,
         tolerance: BackupTolerance,
     ) -> Result<BackupPlan, String> {
-        let (version, mut plan) = (node.cluster.routes.version(), BackupPlan::default());
+        let (version, mut plan) = (backups.cluster.routes.version(), BackupPlan::default());
         let mut unserved = Vec::new();
-        for vnode in node.cluster.used_vnodes() {
-            let group = node.executor.groups.of_vnode(vnode);
-            let source = node.executor.router.leader_or_coordinator(vnode);
+        for vnode in backups.cluster.used_vnodes() {
+            let group = backups.executor.groups.of_vnode(vnode);
+            let source = backups.executor.router.locator.leader_or_coordinator(vnode);
             let is_unserved = match (&group, source) {
                 (Some(group), _) => group.route() == GroupRoute::Down,
                 (None, source) => {
-                    source.is_none_or(|it| absent_replicas(node, vnode).contains(&it))
+                    source.is_none_or(|it| absent_replicas(backups, vnode).contains(&it))
                 }
             };
             match source {
                 _ if is_unserved && tolerance >= BackupTolerance::Stale => unserved.push(vnode),
                 Some(source) => plan.sources.entry(source).or_default().push(vnode),
-                None if is_unserved => return Err(unreadable(node, vnode, "--allow-stale")),
+                None if is_unserved => return Err(unreadable(backups, vnode, "--allow-stale")),
                 None => return Err("TRYAGAIN some keys cannot be read without a leader".into()),
             }
             if group.is_none() {
-                plan.check_absent_writes(node, vnode, tolerance)?;
+                plan.check_absent_writes(backups, vnode, tolerance)?;
             }
         }
-        if node.cluster.routes.version() != version {
+        if backups.cluster.routes.version() != version {
             return Err("TRYAGAIN the coordinators are changing".into());
         }
         if !unserved.is_empty() {
-            plan.add_best_copies(node, &unserved, tolerance).await?;
+            plan.add_best_copies(backups, &unserved, tolerance).await?;
         }
         Ok(plan)
     }
@@ -66,20 +66,21 @@ impl BackupPlan {
     /// Warns or fails if acknowledged writes of `vnode` may be only on absent replicas.
     fn check_absent_writes(
         &mut self,
-        node: &Node,
+        backups: &Backups,
         vnode: VnodeId,
         tolerance: BackupTolerance,
     ) -> Result<(), String> {
-        let routes = &node.cluster.routes;
+        let routes = &backups.cluster.routes;
         let is_absent = |peer: &&MemberIndex| !routes.reachability(**peer).is_quorum_eligible();
-        let copies = usize::from(node.cluster.strictest_at(vnode).w_min());
+        let copies = usize::from(backups.cluster.strictest_at(vnode).w_min());
         let may_hide_writes = |group: &[MemberIndex]| {
             group.iter().filter(is_absent).count() >= copies.min(group.len())
         };
         if !routes.quorum_groups(vnode).any(may_hide_writes) {
             return Ok(());
         }
-        let (absent, replicas) = (absent_replicas(node, vnode), routes.all_replicas(vnode).len());
+        let (absent, replicas) =
+            (absent_replicas(backups, vnode), routes.all_replicas(vnode).len());
         let text = format!("the last writes of some keys may be only on {}", list(&absent));
         let has_majority = replicas.saturating_sub(absent.len()) >= majority(replicas as u8).into();
         if !has_majority && tolerance == BackupTolerance::Nothing {
@@ -93,14 +94,14 @@ impl BackupPlan {
     /// the same member, so that a transaction stays whole.
     async fn add_best_copies(
         &mut self,
-        node: &Arc<Node>,
+        backups: &Arc<Backups>,
         vnodes: &[VnodeId],
         tolerance: BackupTolerance,
     ) -> Result<(), String> {
-        let mut best = vec![(CopyRank::default(), node.cluster.id()); vnodes.len()];
+        let mut best = vec![(CopyRank::default(), backups.cluster.id()); vnodes.len()];
         let request = |member| (member, BackupRequest::Rank(vnodes.to_vec()));
         for (member, reply) in
-            node.ask_each(node.reachable_members().into_iter().map(request)).await
+            backups.ask_each(backups.reachable_members().into_iter().map(request)).await
         {
             let Ok(reply) = reply else { continue };
             let mut at = Cursor::new(&reply);
@@ -110,9 +111,9 @@ impl BackupPlan {
         }
         for (&vnode, (rank, source)) in vnodes.iter().zip(best) {
             if rank.state <= CopyState::Damaged && tolerance < BackupTolerance::Partial {
-                return Err(unreadable(node, vnode, "--allow-partial"));
+                return Err(unreadable(backups, vnode, "--allow-partial"));
             }
-            let group = node.executor.groups.of_vnode(vnode);
+            let group = backups.executor.groups.of_vnode(vnode);
             let is_shard = group.as_ref().is_some_and(|group| group.spec.shard.is_some());
             self.has_leaderless_shard |= is_shard;
             if rank.state > CopyState::Absent {
@@ -120,7 +121,7 @@ impl BackupPlan {
             }
             self.warnings.insert(match (rank.state, group) {
                 (CopyState::Absent | CopyState::Damaged, _) => {
-                    format!("it lacks keys that cannot be read without {}", missing(node, vnode))
+                    format!("it lacks keys that cannot be read without {}", missing(backups, vnode))
                 }
                 (_, None) => format!("some keys were read from {source}, which may be behind"),
                 (_, Some(group)) => format!(
@@ -141,8 +142,8 @@ impl BackupPlan {
 }
 
 /// The replicas of `vnode` that are not quorum-eligible, sorted.
-fn absent_replicas(node: &Node, vnode: VnodeId) -> Vec<NodeId> {
-    let routes = &node.cluster.routes;
+fn absent_replicas(backups: &Backups, vnode: VnodeId) -> Vec<NodeId> {
+    let routes = &backups.cluster.routes;
     let replicas = routes.all_replicas(vnode);
     let absent = replicas.iter().filter(|&&peer| !routes.reachability(peer).is_quorum_eligible());
     let mut absent: Vec<NodeId> = absent.map(|&peer| routes.node(peer)).collect();
@@ -151,13 +152,13 @@ fn absent_replicas(node: &Node, vnode: VnodeId) -> Vec<NodeId> {
 }
 
 /// What `vnode` would need to be served.
-fn missing(node: &Node, vnode: VnodeId) -> String {
-    let absent = absent_replicas(node, vnode);
+fn missing(backups: &Backups, vnode: VnodeId) -> String {
+    let absent = absent_replicas(backups, vnode);
     if absent.is_empty() { "a leader".into() } else { list(&absent) }
 }
 
-fn unreadable(node: &Node, vnode: VnodeId, flag: &str) -> String {
-    let missing = missing(node, vnode);
+fn unreadable(backups: &Backups, vnode: VnodeId, flag: &str) -> String {
+    let missing = missing(backups, vnode);
     format!("TRYAGAIN some keys cannot be read without {missing}; {flag} takes what there is")
 }
 

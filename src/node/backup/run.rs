@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Node;
+use super::Backups;
 use crate::cluster::capabilities::Capability;
 use crate::common::clock;
 use kvorum_base::id::{NodeId, VnodeId};
@@ -29,7 +29,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// A running backup. Dropping it frees the sources. Errors are reply lines.
 pub struct BackupRun {
-    node: Arc<Node>,
+    backups: Arc<Backups>,
     id: u64,
     began_at: UnixMs,
     /// The sources that have more blocks, the next one first.
@@ -45,18 +45,21 @@ pub struct BackupRun {
 
 impl BackupRun {
     /// Takes the instants. A reason why writes may be missing is only a warning within `tolerance`.
-    pub async fn start(node: Arc<Node>, tolerance: BackupTolerance) -> Result<BackupRun, String> {
+    pub async fn start(
+        backups: Arc<Backups>,
+        tolerance: BackupTolerance,
+    ) -> Result<BackupRun, String> {
         let (id, began_at, asked_at) = (fastrand::u64(..), clock::now(), Instant::now());
         let allows_stale = tolerance >= BackupTolerance::Stale;
-        let mut plan = BackupPlan::new(&node, tolerance).await?;
+        let mut plan = BackupPlan::new(&backups, tolerance).await?;
         let mut warnings = std::mem::take(&mut plan.warnings);
         let sources: Vec<NodeId> = plan.sources.keys().copied().collect();
-        let is_streamed = |vnode: &VnodeId| !node.executor.groups.contains(*vnode);
+        let is_streamed = |vnode: &VnodeId| !backups.executor.groups.contains(*vnode);
         let streamed = plan.sources.iter().filter(|(_, vnodes)| vnodes.iter().any(is_streamed));
         let streamed: Vec<NodeId> = streamed.map(|(source, _)| *source).collect();
-        let members = node.reachable_members().into_iter().filter(|_| !streamed.is_empty());
+        let members = backups.reachable_members().into_iter().filter(|_| !streamed.is_empty());
         let drain = |member| (member, BackupRequest::Drain(streamed.clone()));
-        for (_, drained) in node.ask_each(members.map(drain)).await {
+        for (_, drained) in backups.ask_each(members.map(drain)).await {
             match drained {
                 Err(why) if allows_stale => _ = warnings.insert(without_code(&why).to_owned()),
                 drained => _ = drained?,
@@ -66,7 +69,7 @@ impl BackupRun {
             warnings
                 .insert("it was taken with --allow-stale, so recent writes may be missing".into());
         }
-        let (keeping, kept) = (node.clone(), sources.clone());
+        let (keeping, kept) = (backups.clone(), sources.clone());
         let keepalive = Some(spawn(async move {
             loop {
                 sleep(IDLE_MAX / 4).await;
@@ -77,14 +80,14 @@ impl BackupRun {
         }));
         let (sources, libraries) = (sources.into(), None);
         let mut run =
-            BackupRun { node, id, began_at, sources, keepalive, keys: 0, warnings, libraries };
+            BackupRun { backups, id, began_at, sources, keepalive, keys: 0, warnings, libraries };
         // Before and after the instants, since a restore may end or begin in between.
         run.check_restores(&plan, allows_stale).await?;
         let begin = |(source, vnodes)| (source, BackupRequest::Begin { id, vnodes, allows_stale });
-        let begun = run.node.ask_each(plan.sources.clone().into_iter().map(begin));
+        let begun = run.backups.ask_each(plan.sources.clone().into_iter().map(begin));
         let begun = match plan.has_leaderless_shard {
             true => begun.await,
-            false => run.node.executor.with_shards_locked(asked_at, begun).await?,
+            false => run.backups.executor.with_shards_locked(asked_at, begun).await?,
         };
         for (_, keys) in begun {
             run.keys = run.keys.saturating_add(Cursor::new(&keys?).varint().unwrap_or(0));
@@ -102,11 +105,11 @@ impl BackupRun {
         plan: &BackupPlan,
         key: CatalogKey,
     ) -> Result<Option<Vec<Vec<u8>>>, String> {
-        let vnode = self.node.cluster.vnode_of(&key.stored_names(&self.node)[0]);
+        let vnode = self.backups.cluster.vnode_of(&key.stored_names(&self.backups)[0]);
         let Some(source) = plan.source_of(vnode) else {
             return Ok(Some(Vec::new()));
         };
-        let reply = match self.node.ask(source, BackupRequest::Values(key)).await {
+        let reply = match self.backups.ask(source, BackupRequest::Values(key)).await {
             Err(why) if why.starts_with(INVALID_REQUEST) => return Ok(None),
             reply => reply?,
         };
@@ -147,11 +150,11 @@ impl BackupRun {
     /// The next block; `None` after the last. After an error, blocks may be missing.
     pub async fn next_block(&mut self) -> Result<Option<KeyBlock>, String> {
         while let Some(&source) = self.sources.front() {
-            let read = self.node.ask(source, BackupRequest::Read { id: self.id }).await;
+            let read = self.backups.ask(source, BackupRequest::Read { id: self.id }).await;
             let bytes = read.map_err(|why| format!("ERR {}", without_code(&why)))?;
             if bytes.is_empty() {
                 self.sources.pop_front();
-                drop(self.node.spawn_request(source, BackupRequest::End { id: self.id }));
+                drop(self.backups.spawn_request(source, BackupRequest::End { id: self.id }));
                 continue;
             }
             let block = decode_block(&bytes).map_err(|why| format!("ERR {source}: {why}"))?;
@@ -168,7 +171,7 @@ impl BackupRun {
             return Err("ERR the backup has not been read to its end".into());
         }
         let done = |member| (member, BackupRequest::Done(self.began_at));
-        self.node.ask_each(self.node.reachable_members().into_iter().map(done)).await;
+        self.backups.ask_each(self.backups.reachable_members().into_iter().map(done)).await;
         Ok(())
     }
 }
@@ -177,7 +180,7 @@ impl Drop for BackupRun {
     fn drop(&mut self) {
         self.keepalive.iter().for_each(Task::abort);
         for &source in &self.sources {
-            drop(self.node.spawn_request(source, BackupRequest::End { id: self.id }));
+            drop(self.backups.spawn_request(source, BackupRequest::End { id: self.id }));
         }
     }
 }
@@ -188,7 +191,7 @@ fn without_code(line: &str) -> &str {
 
 type MemberReply = Result<Vec<u8>, String>;
 
-impl Node {
+impl Backups {
     /// This node, and the members that it has not declared dead.
     pub(super) fn reachable_members(&self) -> Vec<NodeId> {
         let routes = &self.cluster.routes;
@@ -199,7 +202,7 @@ impl Node {
 
     /// Sends the requests at once, and returns the replies.
     pub(super) async fn ask_each(
-        self: &Arc<Node>,
+        self: &Arc<Backups>,
         requests: impl Iterator<Item = (NodeId, BackupRequest)>,
     ) -> Vec<(NodeId, MemberReply)> {
         let tasks: Vec<_> = requests.map(|(to, it)| (to, self.spawn_request(to, it))).collect();
@@ -210,12 +213,12 @@ impl Node {
         replies
     }
 
-    fn spawn_request(self: &Arc<Node>, to: NodeId, request: BackupRequest) -> Task<MemberReply> {
-        let node = self.clone();
-        spawn(async move { node.ask(to, request).await })
+    fn spawn_request(self: &Arc<Backups>, to: NodeId, request: BackupRequest) -> Task<MemberReply> {
+        let backups = self.clone();
+        spawn(async move { backups.ask(to, request).await })
     }
 
-    async fn ask(self: &Arc<Node>, to: NodeId, request: BackupRequest) -> MemberReply {
+    async fn ask(self: &Arc<Backups>, to: NodeId, request: BackupRequest) -> MemberReply {
         if to == self.cluster.id() {
             return self.serve_backup(request).await;
         }

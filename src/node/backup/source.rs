@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::Node;
+use super::Backups;
 use crate::common::clock;
 use crate::common::function_cache::LIBRARIES_KEY;
 use kvorum_anti_entropy::recovery::LossExtent;
@@ -48,9 +48,9 @@ pub(super) struct Capture {
     is_used: AtomicBool,
 }
 
-impl Node {
+impl Backups {
     /// Answers an encoded request with an encoded reply.
-    pub async fn answer_backup_request(self: Arc<Node>, request: Vec<u8>) -> Vec<u8> {
+    pub async fn answer_backup_request(self: Arc<Backups>, request: Vec<u8>) -> Vec<u8> {
         let mut reply = Reply::default();
         match BackupRequest::decode(&request) {
             Ok(request) => match self.serve_backup(request).await {
@@ -63,7 +63,7 @@ impl Node {
     }
 
     pub(super) async fn serve_backup(
-        self: &Arc<Node>,
+        self: &Arc<Backups>,
         request: BackupRequest,
     ) -> Result<Vec<u8>, String> {
         let (me, mut reply) = (self.cluster.id(), Vec::new());
@@ -82,7 +82,7 @@ impl Node {
                 }
             }
             BackupRequest::Keep { id } => drop(self.capture(id)?),
-            BackupRequest::End { id } => drop(self.backups.captures.lock().remove(&id)),
+            BackupRequest::End { id } => drop(self.captures.lock().remove(&id)),
             BackupRequest::Done(time) => self.record_backup(time).await,
             BackupRequest::Rank(vnodes) => self.rank_copies(&vnodes, &mut reply),
             BackupRequest::Values(key) => reply = self.read_hash(key).await?,
@@ -94,7 +94,7 @@ impl Node {
         let (me, caught_up) = (self.cluster.id(), self.executor.caught_up_peers().await);
         let has_all = |node: NodeId| {
             self.cluster.routes.index(node).is_some_and(|peer| caught_up.contains(peer))
-                && self.repair.hints_for(node).0 == 0
+                && self.repair.hints.hints_for(node).0 == 0
         };
         match sources.iter().find(|&&node| node != me && !has_all(node)) {
             Some(node) => Err(format!("TRYAGAIN {node} lacks writes that {me} has")),
@@ -104,7 +104,7 @@ impl Node {
 
     /// One instant for each group among `vnodes`, and one for the others.
     async fn take_instants(
-        self: &Arc<Node>,
+        self: &Arc<Backups>,
         mut vnodes: Vec<VnodeId>,
         allows_stale: bool,
     ) -> Result<Vec<PointInTime>, String> {
@@ -115,11 +115,11 @@ impl Node {
             let own: Vec<_> =
                 vnodes.extract_if(.., |vnode| group.spec.vnodes.contains(&vnode.0)).collect();
             if !own.is_empty() {
-                let node = self.clone();
+                let backups = self.clone();
                 reads.push(spawn(async move {
                     match allows_stale && group.route() == GroupRoute::Down {
-                        true => node.linear.read_replica(group.spec.id, own).await,
-                        false => node.executor.read_group_instant(&group, own).await,
+                        true => backups.linear.read_replica(group.spec.id, own).await,
+                        false => backups.executor.read_group_instant(&group, own).await,
                     }
                 }));
             }
@@ -128,13 +128,13 @@ impl Node {
             let part = read.await.ok().flatten();
             parts.push(part.ok_or_else(|| format!("TRYAGAIN {me} has lost a leadership"))?);
         }
-        let node = self.clone();
+        let backups = self.clone();
         let part = spawn_blocking(move || {
-            let is_whole = || vnodes.iter().all(|&vnode| node.is_whole(vnode, allows_stale));
+            let is_whole = || vnodes.iter().all(|&vnode| backups.is_whole(vnode, allows_stale));
             // Also afterwards, in case the vnode has left or been unsettled in between.
             let begin = || {
-                let _one = node.executor.local.lock_exclusive_if_multi(&vnodes);
-                PointInTime::begin(&node.engine.store, &vnodes, clock::now())
+                let _one = backups.executor.local.lock_exclusive_if_multi(&vnodes);
+                PointInTime::begin(&backups.engine.store, &vnodes, clock::now())
             };
             is_whole().then(begin).filter(|_| is_whole())
         });
@@ -211,37 +211,37 @@ impl Node {
         read.await.unwrap_or_else(Err).map_err(|why| format!("ERR {me} {SOURCE_FAILED}: {why}"))
     }
 
-    fn start_capture(self: &Arc<Node>, id: u64, parts: Vec<PointInTime>) -> Result<(), String> {
+    fn start_capture(self: &Arc<Backups>, id: u64, parts: Vec<PointInTime>) -> Result<(), String> {
         let (me, (sender, blocks)) = (self.cluster.id(), mpsc::channel(BLOCKS_AHEAD));
-        let mut captures = self.backups.captures.lock();
+        let mut captures = self.captures.lock();
         if captures.len() >= CAPTURES_MAX {
             return Err(format!("TRYAGAIN {me} is busy with {CAPTURES_MAX} other backups"));
         }
-        let backlog = BlockBacklog::new(&self.engine, &self.backups.backlogs, sender);
+        let backlog = BlockBacklog::new(&self.engine, &self.backlogs, sender);
         spawn_encoder(parts, backlog)
             .map_err(|why| format!("ERR {me} cannot start a thread: {why}"))?;
         captures.insert(id, Arc::new(Capture { blocks: blocks.into(), is_used: true.into() }));
-        let node = self.clone();
+        let backups = self.clone();
         spawn(async move {
             let is_used = |it: &Arc<Capture>| it.is_used.swap(false, Ordering::Relaxed);
-            while node.backups.captures.lock().get(&id).is_some_and(is_used) {
+            while backups.captures.lock().get(&id).is_some_and(is_used) {
                 sleep(IDLE_MAX).await;
             }
-            node.backups.captures.lock().remove(&id);
+            backups.captures.lock().remove(&id);
         });
         Ok(())
     }
 
     fn capture(&self, id: u64) -> Result<Arc<Capture>, String> {
-        let capture = self.backups.captures.lock().get(&id).cloned();
+        let capture = self.captures.lock().get(&id).cloned();
         let capture = capture.inspect(|capture| capture.is_used.store(true, Ordering::Relaxed));
         capture.ok_or_else(|| format!("ERR {} has restarted, or was cut off", self.cluster.id()))
     }
 
-    async fn record_backup(self: &Arc<Node>, time: UnixMs) {
-        self.backups.last_ms.fetch_max(time.0, Ordering::Relaxed);
-        let node = self.clone();
-        let persist = move || node.engine.node_state.persist_last_backup(node.backups.last());
+    async fn record_backup(self: &Arc<Backups>, time: UnixMs) {
+        self.last_ms.fetch_max(time.0, Ordering::Relaxed);
+        let backups = self.clone();
+        let persist = move || backups.engine.node_state.persist_last_backup(backups.last());
         if let Err(why) = spawn_blocking(persist).await.unwrap_or_else(Err) {
             warn!(%why, "cannot store the time of the last backup; a restart will forget it");
         }
@@ -250,13 +250,13 @@ impl Node {
 
 impl CatalogKey {
     /// Its names in the store, one for each database that may have it. They share a vnode.
-    pub(super) fn stored_names(self, node: &Node) -> Vec<Vec<u8>> {
+    pub(super) fn stored_names(self, backups: &Backups) -> Vec<Vec<u8>> {
         let name = match self {
             CatalogKey::Libraries => return vec![LIBRARIES_KEY.to_vec()],
             CatalogKey::RestoreMarker => RESTORE_MARKER.as_bytes(),
             CatalogKey::FollowMarker => FOLLOW_MARKER.as_bytes(),
         };
-        let placement = node.cluster.key_placement();
+        let placement = backups.cluster.key_placement();
         Database::selectable().map(|database| placement.stored(database, name).to_vec()).collect()
     }
 }

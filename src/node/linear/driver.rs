@@ -606,9 +606,9 @@ impl GroupDriver {
         let (released, node) = (self.replica.take_released(), &self.handle.loader.node);
         if !released.is_empty() {
             node.begin(&mut self.batch);
-            released.into_iter().for_each(|(output, outcome)| {
-                node.router.release_held(&mut self.batch, output, outcome)
-            });
+            released
+                .into_iter()
+                .for_each(|(output, outcome)| node.release_held(&mut self.batch, output, outcome));
             node.coordinator.flush(&mut self.batch);
         }
     }

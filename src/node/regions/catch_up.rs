@@ -102,7 +102,7 @@ impl CatchUp {
                     lost_writes != 0 && links.compared_lost_writes.get(&node) != Some(&lost_writes);
                 let mut since = cluster.unsettled.read(|pending| pending.missed_at(node));
                 if must_compare || has_lost_writes {
-                    repair.update_pending_sync_for(0..0, |pending, out| {
+                    repair.pending_sync.update_for(0..0, |pending, out| {
                         since = pending.request_exchanges(node, vnodes, out);
                     });
                 }

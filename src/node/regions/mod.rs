@@ -270,7 +270,7 @@ impl RegionService {
         lost: Vec<NodeId>,
     ) {
         let lost = Vec::from_iter(lost.into_iter().filter_map(|it| self.cluster.routes.index(it)));
-        self.repair.wait_for_replies(&lost, self.cluster.id(), || true).await;
+        self.repair.barriers.wait_for_replies(&lost, self.cluster.id(), || true).await;
         let progress = |&member: &MemberIndex| {
             let links = u64::from(self.replication.link_count(member));
             (links << 40).wrapping_add(self.replication.received_from(member))

@@ -39,10 +39,9 @@ impl RepairService {
     /// Makes the vnodes that may have lost data ineligible for quorums until peers have restored
     /// them.
     pub(crate) fn begin_recovery(&self, losses: &DataLoss) {
-        self.update_pending_sync(|pending, out| {
-            pending.on_data_loss(|vnode| losses.of(vnode), out)
-        });
-        let _rising = self.lock_watermarks();
+        self.pending_sync
+            .update(|pending, out| pending.on_data_loss(|vnode| losses.of(vnode), out));
+        let _rising = self.gc.lock_watermarks();
         let lost = self.cluster.vnodes().filter(|&vnode| losses.of(vnode).is_some());
         lost.for_each(|vnode| self.gc.progress.lock().reset_vnode(vnode));
         losses.damaged.iter().for_each(|&vnode| self.engine.store.reset_watermark(vnode));
@@ -74,9 +73,8 @@ impl RepairService {
         // Meeting a peer ends `has_never_met_peer`, so the next process must learn it from the
         // directory.
         self.engine.node_state.record_recovery(false, &BTreeSet::new())?;
-        self.update_pending_sync(|pending, out| {
-            pending.on_data_loss(|_| Some(LossExtent::Anything), out)
-        });
+        self.pending_sync
+            .update(|pending, out| pending.on_data_loss(|_| Some(LossExtent::Anything), out));
         self.cluster.update_local_state(&self.engine);
         let (level, when) = match self.cluster.is_default_linear() {
             true => ("linear", "when the group has a leader; a new cluster needs all members up"),
@@ -90,7 +88,7 @@ impl RepairService {
     /// Checks for peers that have been down for long, and records them as absent.
     pub(crate) fn poll_absent_peers(self: &Arc<RepairService>) {
         let now = self.cluster.monotonic_now();
-        self.update_pending_sync_for(0..0, |pending, out| pending.on_tick(now, out));
+        self.pending_sync.update_for(0..0, |pending, out| pending.on_tick(now, out));
         // The record is optional, and all readers of the node state would wait for its write.
         let disk = self.cluster.disk.status();
         if self.engine.log.is_none()
@@ -161,7 +159,7 @@ impl RepairService {
             .restarted_in(incarnations)
             .filter(|gone| absent.contains(gone))
         {
-            self.update_pending_sync(|pending, _| pending.on_peer_returned(gone));
+            self.pending_sync.update(|pending, _| pending.on_peer_returned(gone));
             self.engine.node_state.record_contact(gone)?;
         }
         Ok(())
@@ -261,7 +259,7 @@ impl RepairService {
         }
         drop(links);
         if waits {
-            self.update_pending_sync(|pending, out| pending.on_abandoned(gone, out));
+            self.pending_sync.update(|pending, out| pending.on_abandoned(gone, out));
         }
         out.integer(waiting as i64);
         DONE

@@ -19,7 +19,7 @@ use kvorum_runtime::task::block_in_place;
 use kvorum_runtime::time::sleep;
 use kvorum_runtime::{error, warn};
 
-use super::RepairService;
+use super::gc_watermark::GcService;
 
 /// Interval between reports. The tombstones of what an author wrote after its last report wait for
 /// the common watermark.
@@ -31,7 +31,7 @@ const REMOTE_REPORT_EVERY: u64 = 20;
 /// A common watermark that is this far behind is held up, although no member is known to be dead.
 const STALL_MS: u64 = 6_500;
 
-impl RepairService {
+impl GcService {
     pub(super) async fn progress_report_loop(&self) {
         let grace_periods = &self.executor.grace_periods;
         let (mut pending, mut is_support_recorded, mut reports) = (None, false, 0u64);
@@ -67,7 +67,7 @@ impl RepairService {
     /// Reports `clocks`, up to which all writes of `actor` are in the streams by now.
     fn report_progress(&self, actor: Actor, clocks: Vec<(VnodeId, Hlc)>, is_for_all_regions: bool) {
         // Locked first: a new link must start with a whole report.
-        let mut progress = self.gc.progress.lock();
+        let mut progress = self.progress.lock();
         let mut own: Vec<_> = self.cluster.unsettled.read(|pending| {
             clocks.into_iter().map(|(vnode, sent)| pending.own_progress(vnode, sent)).collect()
         });
@@ -101,7 +101,7 @@ impl RepairService {
         let peer = self.cluster.routes.node(peer);
         self.engine.idle.record_activity();
         match ProgressReport::decode(body) {
-            Ok(report) => self.gc.progress.lock().on_report(peer, &report),
+            Ok(report) => self.progress.lock().on_report(peer, &report),
             Err(why) => error!(%peer, %why, "cannot decode a peer's progress report"),
         }
         self.confirm_progress();
@@ -109,7 +109,7 @@ impl RepairService {
 
     fn confirm_progress(&self) {
         // Locked first: a report that arrives after the check may follow an unmerged write.
-        let mut progress = self.gc.progress.lock();
+        let mut progress = self.progress.lock();
         if self.engine.is_ignoring_changes() {
             return;
         }

@@ -52,7 +52,8 @@ impl IncomingCheck<'_> {
             keys.record_remote_read(key, || repair.executor.coordinator.evicts_from(vnode));
             keys.read_summary(key)
         });
-        let has_purged = seen.digest != digest && repair.watermark_for(peer, vnode).has_authors();
+        let has_purged =
+            seen.digest != digest && repair.gc.watermark_for(peer, vnode).has_authors();
         let all = flags & CHECK_FULL_RECORD != 0;
         let must_hold =
             || flags & CHECK_BEHIND_STREAMS != 0 && repair.replication.may_lack_txns(peer, engine);
@@ -80,9 +81,9 @@ impl IncomingCheck<'_> {
         // An older watermark may not cover a purged tombstone, and a newer one may cover a write
         // that the entry lacks.
         let (is_stored, watermark) = loop {
-            let watermark = repair.watermark_for(peer, vnode);
+            let watermark = repair.gc.watermark_for(peer, vnode);
             let is_stored = repair.engine.encode_record(batch, vnode, key, &mut record)?;
-            let after = repair.watermark_for(peer, vnode);
+            let after = repair.gc.watermark_for(peer, vnode);
             if !after.has_authors() || after == watermark {
                 break (is_stored, after);
             }
@@ -162,7 +163,10 @@ impl HeldCheckReplies {
         let is_awaited = |held: &HeldReply| !held.link.is_closed();
         while let Some(held) = repair.check_replies.take(peer) {
             let vnodes = Vec::from_iter(held.iter().map(|it| it.reply.vnode));
-            repair.wait_for_streams(peer, &vnodes, || held.last().is_some_and(is_awaited)).await;
+            repair
+                .barriers
+                .wait_for_streams(peer, &vnodes, || held.last().is_some_and(is_awaited))
+                .await;
             let mut batch = repair.executor.batch();
             repair.executor.begin(&mut batch);
             for HeldReply { reply, .. } in held.into_iter().filter(is_awaited) {

@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::exchange::ExchangeService;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::column_merge::ColumnMerge;
 use crate::common::reply_queue::ReplyBytes;
@@ -127,6 +128,44 @@ impl DivergenceResult {
 const NOT_FOR_LINEAR: &str =
     "ERR replicas of level linear follow one log and are not compared or repaired, see INFO linear";
 
+impl ExchangeService {
+    /// Records a finished dry run. `outcome` is `None` if its link closed.
+    pub(crate) fn on_dry_run_done(
+        &self,
+        check: &DivergenceCheck,
+        peer: MemberIndex,
+        vnode: VnodeId,
+        outcome: Option<&ExchangeOutcome>,
+    ) {
+        let peer = self.cluster.routes.node(peer);
+        let mut result = check.0.lock();
+        result.remaining -= 1;
+        match outcome {
+            None => drop(result.unreachable.insert(peer)),
+            Some(outcome) => {
+                let lacks = &outcome.divergence;
+                result.compared.insert(vnode);
+                result.keys += u64::from(lacks.keys);
+                if lacks.keys > 0 {
+                    result.differing.insert(vnode);
+                }
+                result.record_oldest(self.cluster.id(), lacks.initiator);
+                result.record_oldest(peer, lacks.responder);
+            }
+        }
+        if result.remaining > 0 {
+            return;
+        }
+        let Some(reply_to) = result.reply_to.take() else { return };
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
+        let numbers = result.numbers(batch.now);
+        drop(result);
+        batch.complete(reply_to, FwdStatus::Ok, encode_numbers(&numbers));
+        self.executor.spawn_commit(batch);
+    }
+}
+
 impl RepairService {
     /// Runs KV.REPAIR, KV.DIVERGENCE or KV.GIVEUP.
     pub(crate) fn execute(
@@ -233,7 +272,7 @@ impl RepairService {
     /// The number of overdue tombstones, their age in milliseconds, and the nodes that they wait
     /// for.
     fn tombstone_numbers(&self) -> Vec<i64> {
-        let Some(TombstoneBacklog { keys, age_ms, waits_for }) = self.tombstone_backlog() else {
+        let Some(TombstoneBacklog { keys, age_ms, waits_for }) = self.gc.tombstone_backlog() else {
             return vec![0, 0];
         };
         let nodes = waits_for.iter().map(|node| i64::from(node.0));
@@ -279,7 +318,7 @@ impl RepairService {
             asked += schedule.request(self.cluster.routes.node(peer), vnode);
         }
         drop(schedule);
-        self.exchanges.wake();
+        self.exchanges.mailboxes.wake_all();
         asked
     }
 
@@ -331,45 +370,9 @@ impl RepairService {
         (result.remaining, result.reply_to) = (dry_runs.len(), Some(reply_to()));
         let check = Arc::new(DivergenceCheck(Mutex::new(result)));
         for (vnode, peer) in dry_runs {
-            self.exchanges.mailbox(peer).queue_dry_run(vnode, check.clone());
+            self.exchanges.mailboxes.of(peer).queue_dry_run(vnode, check.clone());
         }
         None
-    }
-
-    /// Records a finished dry run. `outcome` is `None` if its link closed.
-    pub(crate) fn on_dry_run_done(
-        self: &Arc<RepairService>,
-        check: &DivergenceCheck,
-        peer: MemberIndex,
-        vnode: VnodeId,
-        outcome: Option<&ExchangeOutcome>,
-    ) {
-        let peer = self.cluster.routes.node(peer);
-        let mut result = check.0.lock();
-        result.remaining -= 1;
-        match outcome {
-            None => drop(result.unreachable.insert(peer)),
-            Some(outcome) => {
-                let lacks = &outcome.divergence;
-                result.compared.insert(vnode);
-                result.keys += u64::from(lacks.keys);
-                if lacks.keys > 0 {
-                    result.differing.insert(vnode);
-                }
-                result.record_oldest(self.cluster.id(), lacks.initiator);
-                result.record_oldest(peer, lacks.responder);
-            }
-        }
-        if result.remaining > 0 {
-            return;
-        }
-        let Some(reply_to) = result.reply_to.take() else { return };
-        let mut batch = self.executor.batch();
-        self.executor.begin(&mut batch);
-        let numbers = result.numbers(batch.now);
-        drop(result);
-        batch.complete(reply_to, FwdStatus::Ok, encode_numbers(&numbers));
-        self.executor.spawn_commit(batch);
     }
 
     fn replica_pairs(&self, vnodes: &[VnodeId]) -> impl Iterator<Item = (VnodeId, MemberIndex)> {

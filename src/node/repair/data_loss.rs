@@ -121,7 +121,7 @@ impl RepairService {
             (Some(why), false) => {
                 error!(why, "WAL is not writable; rejecting writes, still serving reads");
                 self.engine.is_ignoring_changes.store(true, Ordering::Release);
-                self.update_pending_sync(|pending, out| pending.on_wal_writable(false, out));
+                self.pending_sync.update(|pending, out| pending.on_wal_writable(false, out));
                 self.cluster.update_local_state(&self.engine);
                 // A link on which a write was dropped must not acknowledge anything more. The next
                 // handshake announces that this node is not eligible.
@@ -135,7 +135,7 @@ impl RepairService {
                 // that it missed.
                 self.begin_recovery(&DataLoss::tail());
                 self.engine.is_ignoring_changes.store(false, Ordering::Release);
-                self.update_pending_sync(|pending, out| pending.on_wal_writable(true, out));
+                self.pending_sync.update(|pending, out| pending.on_wal_writable(true, out));
                 self.cluster.update_local_state(&self.engine);
                 self.replication.broadcast_status(&self.engine);
             }

@@ -13,7 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::exchange_mailbox::ExchangeMailboxes;
+use crate::cluster::Cluster;
 use crate::common::clock;
+use crate::common::options::Options;
+use crate::engine::Engine;
+use crate::repair::gc_watermark::GcService;
+use crate::repair::pending_sync::PendingSyncDriver;
+use crate::repair::stream_barrier::StreamBarriers;
+use crate::replication::Replication;
+use crate::request::Executor;
 use kvorum_anti_entropy::cpu_budget::CpuBudget;
 use kvorum_anti_entropy::exchange::{
     Effect, Exchange, ExchangeOutcome, ResponderInput, respond_to_root, responder_input,
@@ -32,23 +41,20 @@ use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_causality::watermark::Watermark;
 use kvorum_coordinator::reachability::Reachability;
+use kvorum_metrics::counters::Metrics;
 use kvorum_peer::outbox::Outbox;
 use kvorum_peer::state::DownReason;
-use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_runtime::host;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::task::{spawn, yield_now};
+use kvorum_runtime::task::yield_now;
 use kvorum_runtime::time::{Instant, sleep, timeout};
 use kvorum_runtime::{debug, warn};
 use kvorum_storage::store::vnode_read::VnodeRead;
 
-use super::RepairService;
 use super::commands::{DivergenceCheck, Repair};
-use super::exchange_mailbox::ExchangeMailbox;
 use super::held_entries::{HeldEntries, HeldOutput, HeldStep};
 use super::last_writes::find_last_writes;
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
-use super::txn_resend::TxnResender;
 
 /// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget
 /// causes.
@@ -69,45 +75,58 @@ const LOCK_TIMEOUTS: ExchangeLockTimeouts =
 /// whatever the link's latency.
 const EXCHANGES_AT_ONCE: usize = 16;
 
-/// State shared by all exchanges of this node.
-#[derive(Debug)]
-pub(crate) struct ExchangeState {
+/// Runs this node's anti-entropy exchanges, with one task for each peer.
+pub struct ExchangeService {
+    pub(super) engine: Arc<Engine>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) executor: Arc<Executor>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) pending_sync: Arc<PendingSyncDriver>,
+    pub(super) gc: Arc<GcService>,
+    pub(super) barriers: Arc<StreamBarriers>,
     started_at: Instant,
     pub(super) schedule: Mutex<ExchangeSchedule>,
     pub(super) budget: Mutex<TokenBucket>,
     cpu_budget: Mutex<CpuBudget>,
     pub(super) repair: Mutex<Repair>,
     locks: Mutex<ExchangeLocks>,
-    /// Indexed by member index.
-    mailboxes: Box<[ExchangeMailbox]>,
+    pub(crate) mailboxes: ExchangeMailboxes,
 }
 
-impl ExchangeState {
-    pub(crate) fn new(me: NodeId, interval_ms: u64, rate: u64) -> ExchangeState {
-        ExchangeState {
+impl ExchangeService {
+    pub(super) fn new(
+        executor: &Arc<Executor>,
+        pending_sync: &Arc<PendingSyncDriver>,
+        gc: &Arc<GcService>,
+        barriers: &Arc<StreamBarriers>,
+        mailboxes: ExchangeMailboxes,
+        options: &Options,
+    ) -> ExchangeService {
+        ExchangeService {
+            engine: executor.engine.clone(),
+            cluster: executor.cluster.clone(),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            metrics: executor.metrics.clone(),
+            pending_sync: pending_sync.clone(),
+            gc: gc.clone(),
+            barriers: barriers.clone(),
             started_at: Instant::now(),
-            schedule: Mutex::new(ExchangeSchedule::new(interval_ms, fastrand::u64(..))),
-            budget: Mutex::new(TokenBucket::new(rate)),
+            schedule: Mutex::new(ExchangeSchedule::new(
+                options.exchange_interval_ms,
+                fastrand::u64(..),
+            )),
+            budget: Mutex::new(TokenBucket::new(options.exchange_rate)),
             cpu_budget: Mutex::new(CpuBudget::new(host::cpu_count())),
             repair: Mutex::default(),
-            locks: Mutex::new(ExchangeLocks::new(me, LOCK_TIMEOUTS)),
-            mailboxes: (0..MEMBERS_MAX).map(|_| ExchangeMailbox::default()).collect(),
+            locks: Mutex::new(ExchangeLocks::new(executor.cluster.id(), LOCK_TIMEOUTS)),
+            mailboxes,
         }
     }
 
     pub(crate) fn now(&self) -> MonotonicMs {
         MonotonicMs(self.started_at.elapsed().as_millis() as u64)
-    }
-
-    /// The mailbox for `peer`.
-    pub(crate) fn mailbox(&self, peer: MemberIndex) -> &ExchangeMailbox {
-        &self.mailboxes[usize::from(peer)]
-    }
-
-    /// Wakes all exchange tasks to check for due work.
-    pub(super) fn wake(&self) {
-        let used = self.mailboxes.iter().filter(|it| it.has_task.load(Ordering::Acquire));
-        used.for_each(ExchangeMailbox::wake);
     }
 }
 
@@ -221,50 +240,37 @@ impl ActiveExchange {
     }
 }
 
-impl RepairService {
+impl ExchangeService {
     /// Schedules periodic exchanges of the vnodes shared with a newly linked `peer`.
     pub(crate) fn start_exchanges_with(&self, peer: MemberIndex) {
         let (me, other) = (self.cluster.id(), self.cluster.routes.node(peer));
         let shared: Vec<VnodeId> = self.cluster.shared_vnodes(peer).collect();
-        self.exchanges.locks.lock().retain(other, &shared);
-        self.exchanges.locks.lock().set_remote(other, self.cluster.routes.is_remote(peer));
+        self.locks.lock().retain(other, &shared);
+        self.locks.lock().set_remote(other, self.cluster.routes.is_remote(peer));
         let is_ours = |&vnode: &VnodeId| {
             is_initiator(me, other, vnode) && self.cluster.is_periodic_partner(vnode, peer)
         };
         let ours = shared.into_iter().filter(is_ours).collect();
-        self.exchanges.schedule.lock().on_link_up(other, ours, self.exchanges.now());
-        self.exchanges.mailbox(peer).wake();
+        self.schedule.lock().on_link_up(other, ours, self.now());
+        self.mailboxes.of(peer).wake();
     }
 
     /// Cancels the exchanges with `peer`, whose link has closed.
     pub(crate) fn stop_exchanges_with(&self, peer: MemberIndex) {
-        let abandoned = self.exchanges.schedule.lock().on_link_lost(self.cluster.routes.node(peer));
-        self.exchanges.repair.lock().abandoned += abandoned as u64;
-        self.exchanges.mailbox(peer).link_lost();
+        let abandoned = self.schedule.lock().on_link_lost(self.cluster.routes.node(peer));
+        self.repair.lock().abandoned += abandoned as u64;
+        self.mailboxes.of(peer).link_lost();
     }
 
     fn record_exchange(&self, peer: MemberIndex) {
-        self.exchanges.mailbox(peer).last_completed.store(clock::now().0, Ordering::Relaxed);
+        self.mailboxes.of(peer).last_completed.store(clock::now().0, Ordering::Relaxed);
     }
 
     /// When an exchange with `peer` last completed, whichever side started it.
     pub fn last_exchange(&self, peer: NodeId) -> Option<UnixMs> {
-        let mailbox = self.exchanges.mailbox(self.cluster.routes.index(peer)?);
+        let mailbox = self.mailboxes.of(self.cluster.routes.index(peer)?);
         let last_completed = mailbox.last_completed.load(Ordering::Relaxed);
         (last_completed > 0).then_some(UnixMs(last_completed))
-    }
-
-    /// Spawns the exchange and resend tasks of each peer without them. A member that reuses a member
-    /// index inherits its tasks.
-    pub(crate) fn spawn_exchanges(self: &Arc<RepairService>) {
-        for peer in self.cluster.peers() {
-            if self.exchanges.mailbox(peer).has_task.swap(true, Ordering::AcqRel) {
-                continue;
-            }
-            let (repair, resender) = (self.clone(), TxnResender::new(self, peer));
-            spawn(async move { repair.exchange_loop(peer).await });
-            spawn(resender.run());
-        }
     }
 
     /// Records an entry that `peer` sent as part of an exchange.
@@ -286,7 +292,7 @@ impl RepairService {
         self.metrics.exchange_bytes_received.add(body.len() as u64);
         self.record_activity(peer);
         match Message::decode(body) {
-            Ok(message) => self.exchanges.mailbox(peer).post(vnode, message),
+            Ok(message) => self.mailboxes.of(peer).post(vnode, message),
             Err(reason) => warn!(%reason, "a peer sent an unreadable exchange message"),
         }
     }
@@ -319,7 +325,7 @@ impl RepairService {
     }
 
     /// Cancels the local exchanges of vnodes that are no longer shared with the peer.
-    fn cancel_unshared(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+    fn cancel_unshared(self: &Arc<ExchangeService>, session: &mut ExchangeSession) {
         let peer = session.peer;
         let gone = |active: &ActiveExchange| !self.is_shared(active.vnode, peer);
         while let Some(at) = session.running.iter().position(gone) {
@@ -331,12 +337,12 @@ impl RepairService {
     }
 
     fn record_activity(&self, peer: MemberIndex) {
-        let now = self.exchanges.now().0;
-        self.exchanges.mailbox(peer).last_received.store(now, Ordering::Relaxed);
+        let now = self.now().0;
+        self.mailboxes.of(peer).last_received.store(now, Ordering::Relaxed);
     }
 
-    async fn exchange_loop(self: &Arc<RepairService>, peer: MemberIndex) {
-        let mailbox = self.exchanges.mailbox(peer);
+    pub(super) async fn exchange_loop(self: &Arc<ExchangeService>, peer: MemberIndex) {
+        let mailbox = self.mailboxes.of(peer);
         let mut session: Option<ExchangeSession> = None;
         let (mut turn_began, mut steps) = (Instant::now(), 0);
         loop {
@@ -373,8 +379,8 @@ impl RepairService {
     }
 
     /// Does one piece of due work on a link. Returns whether there was any.
-    async fn step(self: &Arc<RepairService>, session: &mut ExchangeSession) -> bool {
-        let mailbox = self.exchanges.mailbox(session.peer);
+    async fn step(self: &Arc<ExchangeService>, session: &mut ExchangeSession) -> bool {
+        let mailbox = self.mailboxes.of(session.peer);
         self.start_barrier(session);
         let request = mailbox.entry_requests.lock().pop_front();
         if let Some((id, key)) = request {
@@ -403,7 +409,7 @@ impl RepairService {
         self.cancel_unshared(session);
         let last_activity =
             MonotonicMs(mailbox.last_received.load(Ordering::Relaxed)).max(session.last_sent);
-        let silent = Duration::from_millis(self.exchanges.now().since(last_activity));
+        let silent = Duration::from_millis(self.now().since(last_activity));
         if silent >= STALL_TIMEOUT && !session.running.is_empty() {
             let peer = self.cluster.routes.node(session.peer);
             debug!(%peer, "exchanges are stalled; restarting them");
@@ -428,9 +434,9 @@ impl RepairService {
 
     /// How long the task can sleep unless a message arrives.
     fn idle_timeout(&self, session: &ExchangeSession) -> Duration {
-        let now = self.exchanges.now();
+        let now = self.now();
         let mut max_wait = IDLE_POLL_INTERVAL;
-        let due = self.exchanges.schedule.lock().due_at(self.cluster.routes.node(session.peer));
+        let due = self.schedule.lock().due_at(self.cluster.routes.node(session.peer));
         let open = session.has_capacity(false)
             && !session.is_busy()
             && self.replication.can_exchange(session.peer);
@@ -438,11 +444,8 @@ impl RepairService {
             // At least 1 ms: the vnode that is due may be locked.
             max_wait = max_wait.min(Duration::from_millis(due.since(now).max(1)));
         }
-        let backoff_end = self
-            .exchanges
-            .locks
-            .lock()
-            .next_backoff_end(self.cluster.routes.node(session.peer), now);
+        let backoff_end =
+            self.locks.lock().next_backoff_end(self.cluster.routes.node(session.peer), now);
         if let Some(backoff_end) = backoff_end {
             max_wait = max_wait.min(Duration::from_millis(backoff_end.since(now)));
         }
@@ -455,7 +458,7 @@ impl RepairService {
 
     fn next_exchange(&self, session: &ExchangeSession) -> Option<(VnodeId, ExchangePurpose)> {
         let peer = session.peer;
-        let mailbox = self.exchanges.mailbox(peer);
+        let mailbox = self.mailboxes.of(peer);
         if session.has_capacity(true)
             && let Some((vnode, dry_run)) = mailbox.dry_runs.lock().pop_front()
         {
@@ -469,16 +472,16 @@ impl RepairService {
         }
         let node = self.cluster.routes.node(peer);
         let (now, is_eligible) =
-            (self.exchanges.now(), self.cluster.routes.reachability(peer).is_quorum_eligible());
-        let locks = self.exchanges.locks.lock();
+            (self.now(), self.cluster.routes.reachability(peer).is_quorum_eligible());
+        let locks = self.locks.lock();
         let busy = |vnode| !locks.is_free(vnode, node, now);
         let urgent = self.cluster.unsettled.read(|pending| pending.urgent(node, is_eligible, busy));
-        let next = self.exchanges.schedule.lock().next(node, now, urgent, busy);
+        let next = self.schedule.lock().next(node, now, urgent, busy);
         next.map(|(vnode, need)| (vnode, ExchangePurpose::Need(need)))
     }
 
     async fn begin_exchange(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         reason: ExchangePurpose,
@@ -492,8 +495,8 @@ impl RepairService {
         session.number = session.number.wrapping_add(1).max(1);
         let (number, mut effects) = (session.number, Vec::new());
         if scope != ExchangeScope::DryRun {
-            let (node, now) = (self.cluster.routes.node(session.peer), self.exchanges.now());
-            if !self.exchanges.locks.lock().try_acquire(vnode, node, number, now) {
+            let (node, now) = (self.cluster.routes.node(session.peer), self.now());
+            if !self.locks.lock().try_acquire(vnode, node, number, now) {
                 return;
             }
             session.cancel_for_vnode(vnode);
@@ -534,7 +537,7 @@ impl RepairService {
     }
 
     async fn handle_exchange_message(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         message: &Message,
@@ -548,7 +551,7 @@ impl RepairService {
             }
             ExchangeBody::Collected(watermark, hashes) => {
                 self.renew_exchange_lock(session.peer, vnode);
-                self.purge_dead_keys(vnode, watermark, hashes).await;
+                self.gc.purge_dead_keys(vnode, watermark, hashes).await;
             }
             ExchangeBody::LastWritesRequest { known, ignored_authors } => {
                 if let Some(hashes) =
@@ -560,7 +563,7 @@ impl RepairService {
             }
             ExchangeBody::LastWritesSent => {
                 let node = self.cluster.routes.node(session.peer);
-                return self.update_pending_sync_for(0..0, |pending, _| {
+                return self.pending_sync.update_for(0..0, |pending, _| {
                     pending.on_last_writes(node, vnode, message.exchange)
                 });
             }
@@ -570,7 +573,7 @@ impl RepairService {
         match responder_input(message) {
             ResponderInput::Tree(scope) => {
                 self.lead_with_flush_markers(session, vnode).await;
-                let before = self.watermark_for(session.peer, vnode);
+                let before = self.gc.watermark_for(session.peer, vnode);
                 // Read again: it is reset before the keys of a reassigned vnode are dropped.
                 let watermark = || before.intersection(&self.engine.store.watermark(vnode));
                 if !scope.compares_states() {
@@ -597,8 +600,8 @@ impl RepairService {
                 if is_same(&effects) && scope != ExchangeScope::DryRun {
                     self.record_exchange(session.peer);
                     let node = self.cluster.routes.node(session.peer);
-                    if self.exchanges.locks.lock().on_same(vnode, node) {
-                        self.exchanges.wake();
+                    if self.locks.lock().on_same(vnode, node) {
+                        self.mailboxes.wake_all();
                     }
                 }
             }
@@ -660,9 +663,8 @@ impl RepairService {
         }
         let settles =
             self.cluster.unsettled.read(|pending| pending.responder_seq(vnode, node, scope));
-        let now = self.exchanges.now();
-        let is_accepted =
-            self.exchanges.locks.lock().try_acquire_for_peer(vnode, node, number, settles, now);
+        let now = self.now();
+        let is_accepted = self.locks.lock().try_acquire_for_peer(vnode, node, number, settles, now);
         if is_accepted {
             session.cancel_for_vnode(vnode);
         }
@@ -690,14 +692,13 @@ impl RepairService {
 
     fn report_compared(&self, compared: &CompletedExchange) {
         let VnodeId(vnode) = compared.vnode;
-        self.update_pending_sync_for(vnode..vnode + 1, |pending, out| {
-            pending.on_exchange_done(compared, out)
-        });
+        self.pending_sync
+            .update_for(vnode..vnode + 1, |pending, out| pending.on_exchange_done(compared, out));
     }
 
     /// Handles the peer's reply in an exchange that this node started.
     fn on_exchange_reply(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         message: &Message,
@@ -724,7 +725,7 @@ impl RepairService {
     /// Applies the effects of an exchange state machine. `own_number` is the exchange's number if
     /// this node started it. Effects that follow entries wait until those are sent.
     pub(super) fn apply_exchange_effects(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         own_number: Option<u32>,
@@ -775,17 +776,16 @@ impl RepairService {
                     }
                 }
                 Effect::Aborted => {
-                    let (node, now) =
-                        (self.cluster.routes.node(session.peer), self.exchanges.now());
+                    let (node, now) = (self.cluster.routes.node(session.peer), self.now());
                     let random = fastrand::u64(..);
-                    self.exchanges.locks.lock().on_busy(vnode, node, random, now);
+                    self.locks.lock().on_busy(vnode, node, random, now);
                     if let Some(active) = session.abandon(own_number) {
                         self.release_lock_of(session.peer, &active);
                     }
                 }
             }
         }
-        session.last_sent = self.exchanges.now();
+        session.last_sent = self.now();
     }
 
     /// Releases the lock of a finished exchange, and wakes the tasks that it blocked.
@@ -795,10 +795,9 @@ impl RepairService {
         vnode: VnodeId,
         own_number: ExchangeOrigin,
     ) -> Option<ExchangeLock> {
-        let over =
-            self.exchanges.locks.lock().release(vnode, self.cluster.routes.node(peer), own_number);
+        let over = self.locks.lock().release(vnode, self.cluster.routes.node(peer), own_number);
         if over.is_some() {
-            self.exchanges.wake();
+            self.mailboxes.wake_all();
         }
         over
     }
@@ -815,8 +814,8 @@ impl RepairService {
 
     /// Renews the lock on `vnode` after progress in the exchange with `peer`.
     pub(super) fn renew_exchange_lock(&self, peer: MemberIndex, vnode: VnodeId) {
-        let now = self.exchanges.now();
-        self.exchanges.locks.lock().on_progress(vnode, self.cluster.routes.node(peer), now);
+        let now = self.now();
+        self.locks.lock().on_progress(vnode, self.cluster.routes.node(peer), now);
     }
 
     pub(super) fn list_keys(
@@ -827,7 +826,7 @@ impl RepairService {
         span: KeySpan,
     ) -> KeyList {
         let read = |keys: &VnodeRead<'_>| {
-            keys.list(scope, span, KEYS_MAX).with_watermark(self.watermark_for(peer, vnode))
+            keys.list(scope, span, KEYS_MAX).with_watermark(self.gc.watermark_for(peer, vnode))
         };
         self.charge_cpu(vnode, 1, || self.engine.store.read(vnode, clock::now(), read))
     }
@@ -857,8 +856,8 @@ impl RepairService {
         }
         let began = Instant::now();
         let done = work();
-        let (now, took) = (self.exchanges.started_at.elapsed(), began.elapsed() * times);
-        self.exchanges.cpu_budget.lock().on_work(now.as_micros() as u64, took.as_micros() as u64);
+        let (now, took) = (self.started_at.elapsed(), began.elapsed() * times);
+        self.cpu_budget.lock().on_work(now.as_micros() as u64, took.as_micros() as u64);
         done
     }
 
@@ -867,8 +866,8 @@ impl RepairService {
         let metrics = &self.metrics;
         let served = [&metrics.total_commands_processed, &metrics.deltas_received];
         let served = served.iter().map(|counter| counter.value()).sum();
-        let now = self.exchanges.started_at.elapsed().as_micros() as u64;
-        let pause = self.exchanges.cpu_budget.lock().pause_us(now, served);
+        let now = self.started_at.elapsed().as_micros() as u64;
+        let pause = self.cpu_budget.lock().pause_us(now, served);
         // During a failover, the clients themselves wait for the exchanges.
         let is_awaited =
             |lost| self.cluster.routes.reachability(lost) == Reachability::Reconnecting;
@@ -885,17 +884,21 @@ impl RepairService {
     }
 
     /// Cancels everything that was running on a closed link.
-    fn end_session(self: &Arc<RepairService>, peer: MemberIndex, session: Option<ExchangeSession>) {
+    fn end_session(
+        self: &Arc<ExchangeService>,
+        peer: MemberIndex,
+        session: Option<ExchangeSession>,
+    ) {
         if let Some(mut session) = session {
             self.abandon_exchanges(peer, &mut session.running);
         }
-        if self.exchanges.locks.lock().on_link_lost(self.cluster.routes.node(peer)) {
-            self.exchanges.wake();
+        if self.locks.lock().on_link_lost(self.cluster.routes.node(peer)) {
+            self.mailboxes.wake_all();
         }
     }
 
     fn abandon_exchanges(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         peer: MemberIndex,
         running: &mut Vec<ActiveExchange>,
     ) {
@@ -907,15 +910,15 @@ impl RepairService {
         }
     }
 
-    fn fail_dry_runs(self: &Arc<RepairService>, peer: MemberIndex) {
-        let dry_runs = std::mem::take(&mut *self.exchanges.mailbox(peer).dry_runs.lock());
+    fn fail_dry_runs(self: &Arc<ExchangeService>, peer: MemberIndex) {
+        let dry_runs = std::mem::take(&mut *self.mailboxes.of(peer).dry_runs.lock());
         for (vnode, dry_run) in dry_runs {
             self.on_dry_run_done(&dry_run, peer, vnode, None);
         }
     }
 
     fn finish_exchange(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         peer: MemberIndex,
         active: ActiveExchange,
         outcome: &ExchangeOutcome,
@@ -925,20 +928,20 @@ impl RepairService {
             return self.on_dry_run_done(dry_run, peer, vnode, Some(outcome));
         }
         if let ExchangePurpose::Need(ExchangeTrigger::Manual) = active.reason
-            && self.exchanges.schedule.lock().on_done(self.cluster.routes.node(peer), vnode)
+            && self.schedule.lock().on_done(self.cluster.routes.node(peer), vnode)
         {
-            self.exchanges.repair.lock().done += 1;
+            self.repair.lock().done += 1;
             // The vnode's second pass may have been waiting for this.
-            self.exchanges.wake();
+            self.mailboxes.wake_all();
         }
-        self.adopt_author_watermarks(vnode, active.start_mark, &outcome.min_watermark);
+        self.gc.adopt_author_watermarks(vnode, active.start_mark, &outcome.min_watermark);
         let node = self.cluster.routes.node(peer);
         let compared = CompletedExchange {
             vnode,
             peer: node,
             started_at: active.start_mark,
             is_full: active.exchange.scope().compares_states()
-                && self.restore_watermark(
+                && self.gc.restore_watermark(
                     (vnode, node),
                     active.start_mark,
                     &active.start_watermark,

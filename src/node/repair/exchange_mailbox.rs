@@ -7,10 +7,31 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
 use kvorum_anti_entropy::message::Message;
-use kvorum_base::id::VnodeId;
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_runtime::lock::Mutex;
 
 use super::commands::DivergenceCheck;
+
+/// The mailboxes of all peers.
+#[derive(Clone, Debug)]
+pub(crate) struct ExchangeMailboxes(Arc<[ExchangeMailbox]>);
+
+impl ExchangeMailboxes {
+    pub(super) fn new() -> ExchangeMailboxes {
+        ExchangeMailboxes((0..MEMBERS_MAX).map(|_| ExchangeMailbox::default()).collect())
+    }
+
+    pub(crate) fn of(&self, peer: MemberIndex) -> &ExchangeMailbox {
+        &self.0[usize::from(peer)]
+    }
+
+    /// Wakes all exchange tasks to check for due work.
+    pub(super) fn wake_all(&self) {
+        let used = self.0.iter().filter(|it| it.has_task.load(Ordering::Acquire));
+        used.for_each(ExchangeMailbox::wake);
+    }
+}
 
 /// The input queue of one peer's exchange task, and the times of its last activity.
 #[derive(Debug, Default)]

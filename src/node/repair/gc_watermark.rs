@@ -13,6 +13,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -20,6 +21,10 @@ use crate::cluster::capabilities::Capability;
 use crate::common::batch::Batch;
 use crate::common::clock;
 use crate::common::grace_period::GraceToken;
+use crate::engine::Engine;
+use crate::repair::pending_sync::PendingSyncDriver;
+use crate::replication::Replication;
+use crate::request::Executor;
 use kvorum_anti_entropy::author_progress::AuthorProgress;
 use kvorum_anti_entropy::exchange::ExchangeOutcome;
 use kvorum_anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage};
@@ -27,6 +32,7 @@ use kvorum_anti_entropy::pending_sync::{PendingSync, SyncSeq};
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::Hlc;
 use kvorum_causality::watermark::Watermark;
+use kvorum_metrics::counters::Metrics;
 use kvorum_peer::message::Message;
 use kvorum_ring::database::flush_marker_scope;
 use kvorum_runtime::error;
@@ -37,7 +43,6 @@ use kvorum_storage::store::merge::MergeOutcome;
 use kvorum_value::entry::Entry;
 use kvorum_value::record::{Record, encode_full_state};
 
-use super::RepairService;
 use super::absent_peers::join_node_names;
 
 /// Milliseconds between two watermark candidates; roughly the lifetime of a tombstone.
@@ -56,9 +61,14 @@ const PURGE_SLICE: Duration = Duration::from_millis(1);
 /// A tombstone older than this is being held up by some node.
 const OVERDUE_MS: u64 = 10_000;
 
-/// State of the tombstone GC driver.
-#[derive(Debug)]
-pub(crate) struct GcDriverState {
+/// Agrees on GC watermarks with the peers, and purges the tombstones below them.
+pub struct GcService {
+    pub(super) engine: Arc<Engine>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) executor: Arc<Executor>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) pending_sync: Arc<PendingSyncDriver>,
     watermarks: Mutex<GcWatermarks>,
     /// The candidate to promise once all earlier batches have finished (see
     /// `common::grace_period`).
@@ -69,11 +79,20 @@ pub(crate) struct GcDriverState {
     pub(super) progress: Mutex<AuthorProgress>,
 }
 
-impl GcDriverState {
-    pub(super) fn new(cluster: &Cluster) -> GcDriverState {
-        let routes = &cluster.routes;
+impl GcService {
+    pub(super) fn new(
+        executor: &Arc<Executor>,
+        pending_sync: &Arc<PendingSyncDriver>,
+    ) -> GcService {
+        let (cluster, routes) = (&executor.cluster, &executor.cluster.routes);
         let nodes: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
-        GcDriverState {
+        GcService {
+            engine: executor.engine.clone(),
+            cluster: executor.cluster.clone(),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            metrics: executor.metrics.clone(),
+            pending_sync: pending_sync.clone(),
             progress: Mutex::default(),
             watermarks: Mutex::new(GcWatermarks::new(
                 cluster.id(),
@@ -107,11 +126,11 @@ impl fmt::Display for TombstoneBacklog {
     }
 }
 
-impl RepairService {
+impl GcService {
     /// The tombstones that are older than propagation normally takes.
     pub fn tombstone_backlog(&self) -> Option<TombstoneBacklog> {
         let (now, store) = (clock::now(), &self.engine.store);
-        let watermarks = self.gc.watermarks.lock();
+        let watermarks = self.watermarks.lock();
         let mut backlog = TombstoneBacklog { keys: 0, age_ms: 0, waits_for: BTreeSet::new() };
         for vnode in self.cluster.replica_vnodes() {
             let Some(since) = store.gc_backlog_since(vnode) else { continue };
@@ -137,17 +156,17 @@ impl RepairService {
     pub(crate) fn update_gc_members(&self) {
         let routes = &self.cluster.routes;
         let nodes: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
-        let mut watermarks = self.gc.watermarks.lock();
+        let mut watermarks = self.watermarks.lock();
         watermarks.set_members(&nodes);
         watermarks.set_vnodes(routes.vnodes());
     }
 
     /// Resets the watermarks of vnodes that are newly assigned to this node and still empty.
     pub(crate) fn reset_watermarks(&self, vnodes: &[VnodeId]) {
-        let mut watermarks = self.gc.watermarks.lock();
+        let mut watermarks = self.watermarks.lock();
         for &vnode in vnodes {
             watermarks.reset_vnode(vnode);
-            self.gc.progress.lock().reset_vnode(vnode);
+            self.progress.lock().reset_vnode(vnode);
             self.engine.store.reset_watermark(vnode);
         }
     }
@@ -158,9 +177,9 @@ impl RepairService {
     /// # Errors
     /// The WAL cannot be synced, so they may be back after a restart.
     pub(crate) fn reset_common_watermarks(&self) -> std::io::Result<bool> {
-        self.update_pending_sync(PendingSync::on_watermarks_reset);
+        self.pending_sync.update(PendingSync::on_watermarks_reset);
         let (rising, store, mut is_any) = (self.lock_watermarks(), &self.engine.store, false);
-        self.gc.watermarks.lock().reset_confirmations();
+        self.watermarks.lock().reset_confirmations();
         for vnode in self.engine.vnodes() {
             is_any |= store.watermark(vnode).common() > Hlc::ZERO;
             store.reset_common_watermark(vnode);
@@ -248,8 +267,8 @@ impl RepairService {
     /// writes are in the streams. Returns whether there is anything to send.
     fn promise_candidate(&self) -> bool {
         let (now, grace_periods) = (clock::now(), &self.executor.grace_periods);
-        let mut watermarks = self.gc.watermarks.lock();
-        let mut pending_promise = self.gc.pending_promise.lock();
+        let mut watermarks = self.watermarks.lock();
+        let mut pending_promise = self.pending_promise.lock();
         if pending_promise.is_none()
             && let Some(candidate) = watermarks.next_candidate(now, self.has_tombstones())
         {
@@ -271,18 +290,18 @@ impl RepairService {
             true => self.cluster.unsettled.read(|pending| pending.is_clean(vnode)),
             false => store.counts(vnode).key_count == 0,
         };
-        if !self.gc.watermarks.lock().can_confirm() {
+        if !self.watermarks.lock().can_confirm() {
             return false;
         }
-        self.update_pending_sync(PendingSync::on_gc_requested);
+        self.pending_sync.update(PendingSync::on_gc_requested);
         let has_all = self.has_merged_all() && self.engine.node_state.lineage().is_intact();
         let _rising = self.lock_watermarks();
-        has_all && self.gc.watermarks.lock().confirm(is_clean)
+        has_all && self.watermarks.lock().confirm(is_clean)
     }
 
     /// Handles a new link to `peer`.
     pub(crate) fn on_gc_link_up(&self, peer: MemberIndex) {
-        self.gc.progress.lock().on_link_up(self.cluster.routes.node(peer));
+        self.progress.lock().on_link_up(self.cluster.routes.node(peer));
         self.send_gc_watermarks(peer);
     }
 
@@ -292,7 +311,7 @@ impl RepairService {
         }
         let mut body = Vec::new();
         let node = self.cluster.routes.node(peer);
-        self.gc.watermarks.lock().message_for(node).encode(&mut body);
+        self.watermarks.lock().message_for(node).encode(&mut body);
         if let Some(link) = self.replication.outbox(peer) {
             // If this is lost, the next message repeats it.
             let _ = link.send(&Message::GcWatermarks { body: &body });
@@ -304,7 +323,7 @@ impl RepairService {
         match WatermarkMessage::decode(body) {
             Ok(message) => {
                 self.engine.store.promise_writes_above(message.receiver_promised);
-                self.gc.watermarks.lock().on_message(self.cluster.routes.node(peer), &message);
+                self.watermarks.lock().on_message(self.cluster.routes.node(peer), &message);
             }
             Err(why) => {
                 let peer = self.cluster.routes.node(peer);
@@ -315,7 +334,7 @@ impl RepairService {
 
     /// Keeps all watermarks from rising while the guard is held.
     pub(crate) fn lock_watermarks(&self) -> MutexGuard<'_, ()> {
-        self.engine.store.lock(&self.gc.raise_lock)
+        self.engine.store.lock(&self.raise_lock)
     }
 
     /// Raises the watermark of `vnode` if that is due. Returns whether the caller must purge.
@@ -325,8 +344,7 @@ impl RepairService {
         if store.is_script_running() && store.is_write_locked(vnode) {
             return false;
         }
-        let (common, current) =
-            (self.gc.watermarks.lock().watermark(vnode), store.watermark(vnode));
+        let (common, current) = (self.watermarks.lock().watermark(vnode), store.watermark(vnode));
         let is_stalled = !self.engine.is_ignoring_changes() && self.is_gc_stalled(vnode);
         if !self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me()) {
             if store.gc_backlog_since(vnode).is_some() {
@@ -337,7 +355,7 @@ impl RepairService {
         }
         let mut next = current.union(&common.into());
         if is_stalled && uses_authors {
-            next = next.union(&self.gc.progress.lock().watermark(vnode));
+            next = next.union(&self.progress.lock().watermark(vnode));
         }
         let is_due = next != current || store.has_purge_due(vnode);
         if is_due {
@@ -407,7 +425,7 @@ impl RepairService {
     ) -> bool {
         let (lowest, highest) = (outcome.min_watermark.common(), &outcome.max_watermark);
         let mut is_conclusive = false;
-        self.update_pending_sync_for(0..0, |pending, _| {
+        self.pending_sync.update_for(0..0, |pending, _| {
             is_conclusive =
                 pending.record_purged_removals((vnode, peer), start_mark, start_watermark, highest);
         });
@@ -455,8 +473,7 @@ impl RepairService {
     /// Schedules syncs with the other replicas after an exchange or repair has brought data that no
     /// other node will send them.
     pub(crate) fn schedule_propagation(&self, vnode: VnodeId) {
-        self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, out| {
-            pending.on_orphan_writes(vnode, out)
-        });
+        self.pending_sync
+            .update_for(vnode.0..vnode.0 + 1, |pending, out| pending.on_orphan_writes(vnode, out));
     }
 }

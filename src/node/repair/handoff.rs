@@ -17,24 +17,28 @@
 //! Each round does little work and then pauses, so that client requests come first.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
+use crate::cluster::Cluster;
 use crate::common::batch::Batch;
+use crate::engine::Engine;
+use crate::replication::Replication;
 use crate::replication::pending_rpc::{PendingRpc, SentHint};
+use crate::request::Executor;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::{Hlc, MonotonicMs, UnixMs};
 use kvorum_handoff::rate_control;
 use kvorum_handoff::state_machine::{Effect, HintInfo, HintedHandoff, Options};
+use kvorum_metrics::counters::Metrics;
 use kvorum_peer::message::Message;
 use kvorum_ring::topology::Epoch;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::{Instant, sleep};
 use kvorum_runtime::{info, warn};
-
-use super::RepairService;
 
 /// Pause after a round that made progress.
 const BUSY_PAUSE: Duration = Duration::from_millis(2);
@@ -48,24 +52,34 @@ const COUNT_EVERY: Duration = Duration::from_millis(100);
 /// How long an acknowledgement is awaited; the state machine resends earlier.
 const ACK_TIMEOUT_MS: u64 = 30_000;
 
-/// The handoff state machine and its clock.
-#[derive(Debug)]
-pub(crate) struct HandoffState {
+/// Delivers the hints that this node stores for others.
+pub struct HandoffService {
+    engine: Arc<Engine>,
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    executor: Arc<Executor>,
+    metrics: Arc<Metrics>,
+    /// Maximum bytes of hints stored for unreachable replicas.
+    hints_max: u64,
     /// The origin of the state machine's monotonic time.
     started_at: Instant,
     machine: Mutex<HintedHandoff>,
 }
 
-impl Default for HandoffState {
-    fn default() -> HandoffState {
-        HandoffState {
+impl HandoffService {
+    pub(super) fn new(executor: &Arc<Executor>, hints_max: u64) -> HandoffService {
+        HandoffService {
+            engine: executor.engine.clone(),
+            cluster: executor.cluster.clone(),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            metrics: executor.metrics.clone(),
+            hints_max,
             started_at: Instant::now(),
             machine: Mutex::new(HintedHandoff::new(Options::default())),
         }
     }
-}
 
-impl HandoffState {
     fn now(&self) -> MonotonicMs {
         MonotonicMs(self.started_at.elapsed().as_millis() as u64)
     }
@@ -84,16 +98,16 @@ impl HintPage {
     }
 }
 
-impl RepairService {
+impl HandoffService {
     /// The keys and bytes of hints for `node` that it has not acknowledged.
     pub fn hints_for(&self, node: NodeId) -> (usize, usize) {
-        self.hints.machine.lock().hints_for(node)
+        self.machine.lock().hints_for(node)
     }
 
     /// Handles the loss of the link to `peer`.
     pub(crate) fn on_hint_link_lost(&self, peer: MemberIndex) {
-        let (node, now) = (self.cluster.routes.node(peer), self.hints.now());
-        self.hints.machine.lock().on_link_lost(node, now);
+        let (node, now) = (self.cluster.routes.node(peer), self.now());
+        self.machine.lock().on_link_lost(node, now);
         self.replication.rate_limiter(peer).on_link_lost();
     }
 
@@ -109,7 +123,7 @@ impl RepairService {
 
     fn report_hint_result(&self, sent: &SentHint, is_stored: bool) {
         let (about, from) = ((sent.hash, sent.state), self.cluster.routes.node(sent.peer));
-        self.hints.machine.lock().on_ack(sent.vnode, about, from, is_stored, self.hints.now());
+        self.machine.lock().on_ack(sent.vnode, about, from, is_stored, self.now());
     }
 
     pub(crate) async fn handoff_loop(&self) {
@@ -136,8 +150,8 @@ impl RepairService {
 
     /// Updates the state machine with the stored hints and the reachable peers.
     fn count_hints(&self) {
-        let (me, now) = (self.cluster.routes.me(), self.hints.now());
-        let mut machine = self.hints.machine.lock();
+        let (me, now) = (self.cluster.routes.me(), self.now());
+        let mut machine = self.machine.lock();
         for vnode in self.cluster.vnodes() {
             if self.cluster.routes.receives_writes(vnode, me) {
                 // The vnode may have contained hints until now.
@@ -191,10 +205,10 @@ impl RepairService {
 
     /// Sends and drops some hints. Returns whether there was any work.
     fn deliver_some_hints(&self, batch: &mut Batch, page: &mut HintPage, epoch: Epoch) -> bool {
-        let now = self.hints.now();
+        let now = self.now();
         let mut effects = Vec::new();
         {
-            let mut machine = self.hints.machine.lock();
+            let mut machine = self.machine.lock();
             for peer in self.cluster.peers() {
                 // Hints go key by key, so their transactions go first.
                 let allowance = match self.replication.pending_resend(peer).due() {
@@ -209,7 +223,7 @@ impl RepairService {
             let (vnode, tags) = (*vnode, tags.clone());
             effects.clear();
             *page = self.read_hint_page(batch, vnode, tags.clone());
-            let mut machine = self.hints.machine.lock();
+            let mut machine = self.machine.lock();
             machine.on_scanned(vnode, tags, &page.found, now, &mut effects);
         }
         for effect in &effects {

@@ -24,14 +24,14 @@ pub(crate) fn request_last_writes(repair: &RepairService) {
             replication.supports(peer, Capability::MultiKey) && replication.can_exchange(peer);
         let Some(link) = replication.outbox(peer).filter(|_| can_ask) else { continue };
         let (node, mut requests) = (cluster.routes.node(peer), Vec::new());
-        repair.update_pending_sync_for(0..0, |pending, _| {
+        repair.pending_sync.update_for(0..0, |pending, _| {
             requests = pending.request_last_writes(node);
         });
         for LastWritesRequest { vnode, number, mut ignored_authors } in requests {
             ignored_authors.push(cluster.id());
             let known = repair.known_writes_of(vnode);
             let body = ExchangeBody::LastWritesRequest { known, ignored_authors };
-            repair.send_on_link(peer, &link, vnode, &Message { exchange: number, body });
+            repair.exchanges.send_on_link(peer, &link, vnode, &Message { exchange: number, body });
         }
     }
 }

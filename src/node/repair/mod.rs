@@ -14,6 +14,7 @@ mod held_entries;
 pub(super) mod last_writes;
 pub(super) mod part_transfer;
 pub(super) mod peer_state;
+mod pending_sync;
 mod range_sync;
 pub(super) mod readiness;
 mod stream_barrier;
@@ -21,23 +22,26 @@ pub(super) mod transfer;
 mod txn_resend;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common::options::Options;
 use kvorum_metrics::counters::Metrics;
 use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
 
 use super::cluster::Cluster;
 use super::engine::Engine;
 use super::replication::Replication;
 use super::request::Executor;
 
-use exchange::ExchangeState;
-use gc_watermark::GcDriverState;
-use handoff::HandoffState;
+use exchange::ExchangeService;
+use exchange_mailbox::ExchangeMailboxes;
+use gc_watermark::GcService;
+use handoff::HandoffService;
+use pending_sync::PendingSyncDriver;
 use readiness::ReadinessLog;
 use stream_barrier::StreamBarriers;
-use txn_resend::SharedResendState;
+use txn_resend::{SharedResendState, TxnResender};
 
 /// The background work that makes replicas converge and this node quorum-eligible.
 pub struct RepairService {
@@ -46,14 +50,16 @@ pub struct RepairService {
     replication: Arc<Replication>,
     executor: Arc<Executor>,
     metrics: Arc<Metrics>,
-    pub(super) exchanges: ExchangeState,
-    barriers: StreamBarriers,
+    pub(super) pending_sync: Arc<PendingSyncDriver>,
+    /// Anti-entropy.
+    pub exchanges: Arc<ExchangeService>,
+    pub(super) barriers: Arc<StreamBarriers>,
     check_replies: check_reply::HeldCheckReplies,
     resends: SharedResendState,
-    hints: HandoffState,
-    gc: GcDriverState,
-    /// Maximum bytes of hints stored for unreachable replicas.
-    hints_max: u64,
+    /// Hinted handoff.
+    pub hints: Arc<HandoffService>,
+    /// Tombstone GC.
+    pub gc: Arc<GcService>,
     /// Serve vnodes whose log lost records although no replica can restore them.
     accept_damage: bool,
     /// Whether a WAL sync is running after which a member will be recorded as absent.
@@ -74,7 +80,7 @@ impl RepairService {
                 || !routes.all_members().all(|it| routes.reachability(it).is_quorum_eligible())
                 || self.cluster.unsettled.read(|pending| pending.is_under_repair())
                 || self.metrics.hints_keys.value() > 0
-                || !self.purges_immediately() && self.has_tombstones()
+                || !self.gc.purges_immediately() && self.gc.has_tombstones()
         });
         self.exchanges.schedule.lock().set_idle(self.engine.idle.is_idle());
     }
@@ -82,25 +88,43 @@ impl RepairService {
     /// Creates the service, with no task started yet.
     pub(super) fn new(executor: &Arc<Executor>, options: &Options) -> RepairService {
         let cluster = &executor.cluster;
-        let (interval_ms, rate) = (options.exchange_interval_ms, options.exchange_rate);
+        let mailboxes = ExchangeMailboxes::new();
+        let pending_sync = Arc::new(PendingSyncDriver::new(executor, &mailboxes));
+        let gc = Arc::new(GcService::new(executor, &pending_sync));
+        let barriers = Arc::new(StreamBarriers::new(executor));
+        let exchanges =
+            ExchangeService::new(executor, &pending_sync, &gc, &barriers, mailboxes, options);
         RepairService {
             engine: executor.engine.clone(),
             cluster: cluster.clone(),
             replication: executor.replication.clone(),
             executor: executor.clone(),
             metrics: executor.metrics.clone(),
-            exchanges: ExchangeState::new(cluster.id(), interval_ms, rate),
-            barriers: StreamBarriers::default(),
+            exchanges: Arc::new(exchanges),
+            pending_sync,
+            barriers,
             check_replies: Default::default(),
             resends: SharedResendState::default(),
-            hints: HandoffState::default(),
-            gc: GcDriverState::new(cluster),
-            hints_max: options.hints_max,
+            hints: Arc::new(HandoffService::new(executor, options.hints_max)),
+            gc,
             accept_damage: options.accept_damage,
             is_recording_absence: AtomicBool::new(false),
             is_recording_repair: AtomicBool::new(false),
             readiness: Mutex::default(),
             was_ready: AtomicBool::new(false),
+        }
+    }
+
+    /// Spawns the exchange and resend tasks of each peer without them. A member that reuses a member
+    /// index inherits its tasks.
+    pub(crate) fn spawn_exchanges(self: &Arc<RepairService>) {
+        for peer in self.cluster.peers() {
+            if self.exchanges.mailboxes.of(peer).has_task.swap(true, Ordering::AcqRel) {
+                continue;
+            }
+            let (exchanges, resender) = (self.exchanges.clone(), TxnResender::new(self, peer));
+            spawn(async move { exchanges.exchange_loop(peer).await });
+            spawn(resender.run());
         }
     }
 }

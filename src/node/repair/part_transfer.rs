@@ -20,13 +20,13 @@ use kvorum_runtime::time::sleep;
 use kvorum_value::entry::Entry;
 use kvorum_value::state_part::PartEncoder;
 
-use super::RepairService;
+use super::exchange::ExchangeService;
 use super::exchange::ExchangeSession;
 
 /// Interval between checks for the last acknowledgement.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl RepairService {
+impl ExchangeService {
     /// Sends the snapshot `entry` of `key`, taken when the vnode's GC watermark was `watermark`.
     /// Returns whether the peer has acknowledged it.
     pub(super) async fn send_in_parts(
@@ -60,7 +60,7 @@ impl RepairService {
             sleep(POLL_INTERVAL).await;
             self.renew_exchange_lock(session.peer, vnode);
         }
-        session.last_sent = self.exchanges.now();
+        session.last_sent = self.now();
         !session.link.is_closed()
     }
 
@@ -77,7 +77,7 @@ impl RepairService {
         Frame::PutWithWatermark { id, vnode, gc_watermark: &watermark.encode(), record }
             .encode(&mut frame);
         self.metrics.exchange_bytes_sent.add(frame.len() as u64);
-        self.exchanges.budget.lock().spend(frame.len());
+        self.budget.lock().spend(frame.len());
         self.replication.rate_limiter(session.peer).on_sent(cost);
         self.renew_exchange_lock(session.peer, vnode);
         session.link.append(&frame, 0).ok().map(|_| id)

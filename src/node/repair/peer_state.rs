@@ -1,23 +1,19 @@
 //! Quorum eligibility: feeds events from links, gossip and exchanges to the peer and pending-sync
 //! state machines, and applies their effects.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use crate::cluster::handshake::HandshakeInfo;
-use kvorum_anti_entropy::pending_sync::{Effect, PendingSync};
-use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::id::MemberIndex;
 use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::handover::DeathVote;
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_membership::peer_state::{PeerStateMachine, PeerStatus};
-use kvorum_peer::message::Message;
 use kvorum_peer::outbox::Outbox;
 use kvorum_peer::state::DownReason;
-use kvorum_runtime::{error, info, warn};
+use kvorum_runtime::error;
 
 use super::RepairService;
-use super::absent_peers::join_node_names;
 
 impl RepairService {
     /// Feeds an event to one peer's state machine and applies the consequences.
@@ -50,7 +46,7 @@ impl RepairService {
                 }
             }
             PeerStatus::Down => self.on_peer_dead(peer),
-            PeerStatus::Up => self.exchanges.mailbox(peer).wake(),
+            PeerStatus::Up => self.exchanges.mailboxes.of(peer).wake(),
             _ => {}
         }
     }
@@ -62,7 +58,7 @@ impl RepairService {
         handshake: &HandshakeInfo,
         link: &Arc<Outbox>,
     ) {
-        self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
+        self.pending_sync.update(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
         self.hold_stream_after_gap(peer);
         self.replication.begin_stream(peer, handshake, link);
         // A verdict since the handshake has found no link to close, and only a new one revokes it.
@@ -72,7 +68,7 @@ impl RepairService {
         self.resend_on_link(peer, handshake.is_lossy);
         self.cluster.unsettled.writers.on_change();
         self.replication.update_peer_formats(&self.engine);
-        self.start_exchanges_with(peer);
+        self.exchanges.start_exchanges_with(peer);
         self.check_caught_up(peer);
     }
 
@@ -83,17 +79,15 @@ impl RepairService {
         self.replication.end_stream(peer);
         self.replication.update_peer_formats(&self.engine);
         let now = self.cluster.monotonic_now();
-        self.update_pending_sync(|pending, _| {
-            pending.on_link_lost(self.cluster.routes.node(peer), now)
-        });
+        self.pending_sync
+            .update(|pending, _| pending.on_link_lost(self.cluster.routes.node(peer), now));
         self.announce_repair_status();
     }
 
     /// Handles a `peer` that is declared dead and has no link any more.
     pub(crate) fn on_peer_dead(&self, peer: MemberIndex) {
-        self.update_pending_sync(|pending, out| {
-            pending.on_declared_dead(self.cluster.routes.node(peer), out)
-        });
+        self.pending_sync
+            .update(|pending, out| pending.on_declared_dead(self.cluster.routes.node(peer), out));
         for other in self.cluster.peers().filter(|&other| other != peer) {
             self.replication.send_lost_member_report(other, peer, DeathVote::Dead, &self.engine);
         }
@@ -115,7 +109,7 @@ impl RepairService {
     /// Handles the resumption of the stream from `peer` after write `after`.
     pub(crate) fn on_stream_resumed(&self, peer: MemberIndex, after: u64, gap: bool) {
         // Under one lock, so that a position beyond the gap is never seen without the gap.
-        self.update_pending_sync(|pending, _| {
+        self.pending_sync.update(|pending, _| {
             if self.replication.on_resume(peer, after, gap) {
                 pending.on_gap(self.cluster.routes.node(peer), after);
             }
@@ -125,9 +119,8 @@ impl RepairService {
     /// Handles the end of the backlog of `peer`: all writes that it coordinated meanwhile are here,
     /// unless there was a gap.
     pub(crate) fn on_stream_caught_up(&self, peer: MemberIndex) {
-        self.update_pending_sync(|pending, out| {
-            pending.on_caught_up(self.cluster.routes.node(peer), out)
-        });
+        self.pending_sync
+            .update(|pending, out| pending.on_caught_up(self.cluster.routes.node(peer), out));
     }
 
     /// Handles a mismatch between the writes that `peer` sent and those received. It is unknown
@@ -135,14 +128,14 @@ impl RepairService {
     pub(crate) fn on_stream_miscounted(&self, peer: MemberIndex) {
         let peer = self.cluster.routes.node(peer);
         error!(%peer, "replication sequence mismatch with a peer; resyncing all shared vnodes");
-        self.update_pending_sync(|pending, out| pending.on_stream_mismatch(peer, out));
+        self.pending_sync.update(|pending, out| pending.on_stream_mismatch(peer, out));
     }
 
     /// Makes `peer` quorum-eligible once it has everything that it missed.
     pub(crate) fn check_caught_up(&self, peer: MemberIndex) {
         if self.replication.has_caught_up(peer) {
             let node = self.cluster.routes.node(peer);
-            self.update_pending_sync_for(0..0, |pending, _| pending.on_delivered(node));
+            self.pending_sync.update_for(0..0, |pending, _| pending.on_delivered(node));
             self.update_peer_state(peer, PeerStateMachine::on_caught_up);
         }
     }
@@ -155,81 +148,16 @@ impl RepairService {
         }
     }
 
-    /// Feeds an event to the pending-sync state machine and applies its effects.
-    pub(crate) fn update_pending_sync(
-        &self,
-        update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
-    ) {
-        self.update_pending_sync_for(0..self.cluster.routes.vnodes(), update);
-    }
-
-    /// The same for an event that can settle or unsettle only `vnodes`.
-    pub(crate) fn update_pending_sync_for(
-        &self,
-        vnodes: Range<u16>,
-        update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
-    ) {
-        for effect in self.cluster.update_pending_sync(vnodes, update) {
-            match effect {
-                Effect::StartExchange(peer) => {
-                    if let Some(peer) = self.cluster.routes.index(peer) {
-                        self.exchanges.mailbox(peer).wake();
-                    }
-                }
-                Effect::GapRepaired { peer, after } => self.send_settled(peer, after),
-                Effect::EligibilityChanged => self.on_eligibility_changed(),
-                Effect::FarBehindChanged => {
-                    self.cluster.update_local_state(&self.engine);
-                    self.replication.broadcast_status(&self.engine);
-                }
-            }
-        }
-        self.cluster.on_exchange_finished();
-    }
-
     /// Handles the report of `peer` that it has declared `lost` dead; `too` if in reply to this
     /// node.
     pub(crate) fn on_declared_dead_by(&self, peer: MemberIndex, lost: MemberIndex, too: bool) {
         let [third, gone] = [peer, lost].map(|index| self.cluster.routes.node(index));
-        self.update_pending_sync(|pending, out| {
+        self.pending_sync.update(|pending, out| {
             pending.on_fenced_by(gone, third, out);
             if !too {
                 pending.on_failure_seen_by(gone, third);
             }
         });
         self.cluster.on_declared_dead(peer, lost, too);
-    }
-
-    /// Handles a change of this node's quorum eligibility.
-    fn on_eligibility_changed(&self) {
-        let (is_eligible, lacking) = self
-            .cluster
-            .unsettled
-            .read(|pending| (pending.is_quorum_eligible(), pending.recovery().skipped_peers()));
-        if is_eligible && !lacking.is_empty() {
-            let missing = join_node_names(&lacking);
-            warn!(
-                "this node counts without {missing}: data that only they store is missing until \
-                 they return"
-            );
-        }
-        if is_eligible {
-            info!("caught up with the reachable peers: this node counts again");
-        }
-        self.cluster.update_local_state(&self.engine);
-        self.replication.broadcast_status(&self.engine);
-    }
-
-    /// Tells `peer` that all exchanges with it are done. The message waits until the data that the
-    /// peer may then drop is in this node's WAL.
-    fn send_settled(&self, peer: NodeId, after: u64) {
-        let Some(peer) = self.cluster.routes.index(peer) else { return };
-        let mut batch = self.executor.batch();
-        self.executor.begin(&mut batch);
-        for vnode in self.cluster.shared_vnodes(peer) {
-            self.engine.require_commit(&mut batch, vnode);
-        }
-        batch.to(peer).send(&Message::GapRepaired { after });
-        self.executor.spawn_commit(batch);
     }
 }

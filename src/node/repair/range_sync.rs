@@ -27,7 +27,7 @@ use kvorum_value::range_delta::RangeDelta;
 use kvorum_value::record::encode_range_delta;
 use kvorum_value::view::ValueKind;
 
-use super::RepairService;
+use super::exchange::ExchangeService;
 use super::exchange::ExchangeSession;
 
 /// Elements hashed per lock acquisition, give or take a leaf.
@@ -50,10 +50,10 @@ fn decode_context(bytes: &[u8]) -> Result<CausalContext, WireError> {
     Ok(context)
 }
 
-impl RepairService {
+impl ExchangeService {
     /// Starts a range sync of one entry in a local exchange.
     pub(super) async fn start_range_sync(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         own_number: Option<u32>,
@@ -78,7 +78,7 @@ impl RepairService {
     }
 
     async fn continue_range_sync(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         own_number: Option<u32>,
@@ -129,12 +129,12 @@ impl RepairService {
             vnode,
             &Message { exchange, body: ExchangeBody::RangeSync(hash, step) },
         );
-        session.last_sent = self.exchanges.now();
+        session.last_sent = self.now();
     }
 
     /// Handles a range sync message from the peer.
     pub(super) async fn on_range_sync_message(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         exchange: u32,
@@ -147,7 +147,7 @@ impl RepairService {
             };
             let message = Message { exchange, body: ExchangeBody::RangeSync(hash, step) };
             self.send_exchange_message(session, vnode, &message);
-            session.last_sent = self.exchanges.now();
+            session.last_sent = self.now();
             return;
         }
         let own_number = Some(exchange);
@@ -176,7 +176,7 @@ impl RepairService {
     }
 
     fn finish_range_sync(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         own_number: Option<u32>,
@@ -354,7 +354,7 @@ impl RepairService {
         Frame::Put { id, vnode, record: &record }.encode(&mut frame);
         self.metrics.exchange_entries_sent.add(1);
         self.metrics.exchange_bytes_sent.add(frame.len() as u64);
-        self.exchanges.budget.lock().spend(frame.len());
+        self.budget.lock().spend(frame.len());
         session.link.append(&frame, 0).map_err(|_| ())?;
         Ok(true)
     }

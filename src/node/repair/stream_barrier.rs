@@ -18,7 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::cluster::Cluster;
 use crate::cluster::capabilities::Capability;
+use crate::replication::Replication;
+use crate::request::Executor;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_peer::message::Message;
 use kvorum_peer::outbox::Outbox;
@@ -27,8 +30,6 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::spawn;
 use kvorum_runtime::time::{Instant, sleep};
 
-use super::RepairService;
-
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How long a third replica waits for its link to the peer. After a start or a partition, links come
@@ -36,15 +37,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const LINK_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The barriers that this node waits for.
-#[derive(Debug, Default)]
-pub(super) struct StreamBarriers {
+pub(crate) struct StreamBarriers {
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    executor: Arc<Executor>,
     last_id: AtomicU64,
     /// By id and the member that was asked: whether it is cut off from the target, once it has
     /// replied.
     replies: Mutex<BTreeMap<(u64, MemberIndex), Option<bool>>>,
 }
 
-impl RepairService {
+impl StreamBarriers {
+    pub(super) fn new(executor: &Arc<Executor>) -> StreamBarriers {
+        StreamBarriers {
+            cluster: executor.cluster.clone(),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            last_id: AtomicU64::new(0),
+            replies: Mutex::default(),
+        }
+    }
+
     /// Waits until `peer` has the transactions in `vnodes` that this node has so far.
     pub(super) async fn wait_for_streams(
         &self,
@@ -100,7 +113,7 @@ impl RepairService {
         target: NodeId,
         may_wait: impl Fn() -> bool,
     ) -> bool {
-        let StreamBarriers { last_id, replies } = &self.barriers;
+        let StreamBarriers { last_id, replies, .. } = self;
         let linked_at =
             self.cluster.routes.index(target).and_then(|it| self.replication.linked_at(it));
         let is_link_new = linked_at.is_some_and(|at| at.elapsed() < LINK_WAIT_MAX);
@@ -153,34 +166,34 @@ impl RepairService {
 
     /// Answers `peer` once `target` has this node's stream so far, and what it resends.
     pub(crate) fn on_barrier(
-        self: &Arc<RepairService>,
+        self: &Arc<StreamBarriers>,
         peer: MemberIndex,
         id: u64,
         target: NodeId,
         is_link_new: bool,
     ) {
         let Some(link) = self.replication.outbox(peer) else { return };
-        let (repair, deadline) = (self.clone(), Instant::now() + LINK_WAIT_MAX);
+        let (barriers, deadline) = (self.clone(), Instant::now() + LINK_WAIT_MAX);
         let routes = &self.cluster.routes;
         let target = routes.index(target).filter(|&target| target != routes.me());
         spawn(async move {
             let mut is_cut_off = false;
             if let Some(target) = target {
-                let RepairService { replication, cluster, .. } = &*repair;
+                let StreamBarriers { replication, cluster, .. } = &*barriers;
                 let is_gone = || cluster.has_declared_dead(target) && cluster.is_contacted(target);
                 let may_connect = || Instant::now() < deadline && (is_link_new || !is_gone());
                 let may_wait =
                     || !link.is_closed() && (replication.is_linked(target) || may_connect());
                 is_cut_off =
-                    !repair.wait_for_acks(target, ReplicationStream::appended, may_wait).await;
-                is_cut_off |= !repair.wait_for_resend(target, may_wait).await;
+                    !barriers.wait_for_acks(target, ReplicationStream::appended, may_wait).await;
+                is_cut_off |= !barriers.wait_for_resend(target, may_wait).await;
             }
             let _ = link.send(&Message::BarrierPassed { id, is_cut_off });
         });
     }
 
     pub(crate) fn on_barrier_passed(&self, member: MemberIndex, id: u64, is_cut_off: bool) {
-        self.barriers.replies.lock().entry((id, member)).and_modify(|it| *it = Some(is_cut_off));
+        self.replies.lock().entry((id, member)).and_modify(|it| *it = Some(is_cut_off));
     }
 }
 

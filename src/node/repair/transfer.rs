@@ -31,7 +31,7 @@ use kvorum_runtime::time::{Instant, sleep};
 use kvorum_storage::store::cold_read::ColdRecord;
 use kvorum_value::entry::Entry;
 
-use super::RepairService;
+use super::exchange::ExchangeService;
 use super::exchange::ExchangeSession;
 use super::held_entries::{HeldOutput, HeldStep};
 
@@ -142,7 +142,7 @@ impl EntryCost {
     }
 }
 
-impl RepairService {
+impl ExchangeService {
     /// How long to wait before more work may be done; `None` for no wait.
     pub(super) fn exchange_wait(&self, session: &ExchangeSession) -> Option<Duration> {
         if self.is_urgent(session.peer) {
@@ -155,7 +155,7 @@ impl RepairService {
 
     /// How long to wait before more may be sent to `peer`; `None` for no wait.
     pub(super) fn transfer_wait(&self, peer: MemberIndex, link: &Outbox) -> Option<Duration> {
-        let wait = self.exchanges.budget.lock().wait_ms(self.exchanges.now());
+        let wait = self.budget.lock().wait_ms(self.now());
         let rate_limiter = self.replication.rate_limiter(peer);
         if wait > 0 {
             Some(Duration::from_millis(wait))
@@ -173,7 +173,7 @@ impl RepairService {
     }
 
     /// Sends held entries, or does part of the first queued piece of work.
-    pub(super) async fn run_next_work(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+    pub(super) async fn run_next_work(self: &Arc<ExchangeService>, session: &mut ExchangeSession) {
         if let Some(step) = session.held.pop_ready() {
             return self.send_held(session, step).await;
         }
@@ -197,7 +197,7 @@ impl RepairService {
 
     /// Compares what the peer has listed.
     pub(super) fn compare_keys(
-        self: &Arc<RepairService>,
+        self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
         vnode: VnodeId,
         message: &Message,
@@ -235,27 +235,27 @@ impl RepairService {
     }
 
     /// Starts the barrier that the held entries wait for, if one is due.
-    pub(super) fn start_barrier(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+    pub(super) fn start_barrier(self: &Arc<ExchangeService>, session: &mut ExchangeSession) {
         let Some((vnodes, on_passed)) = session.held.next_barrier() else { return };
-        let (repair, peer, link) = (self.clone(), session.peer, session.link.clone());
+        let (exchanges, peer, link) = (self.clone(), session.peer, session.link.clone());
         spawn(async move {
-            repair.wait_for_streams(peer, &vnodes, || !link.is_closed()).await;
+            exchanges.barriers.wait_for_streams(peer, &vnodes, || !link.is_closed()).await;
             on_passed();
-            repair.exchanges.mailbox(peer).wake();
+            exchanges.mailboxes.of(peer).wake();
         });
     }
 
     /// Waits for a barrier in the session's own task.
     pub(super) async fn pass_barrier(&self, session: &ExchangeSession, vnode: VnodeId) {
-        let mailbox = self.exchanges.mailbox(session.peer);
+        let mailbox = self.mailboxes.of(session.peer);
         // The peer acknowledges a dependent record only after this task has answered.
         let may_wait = || !session.link.is_closed() && !mailbox.has_entry_requests();
         if self.replication.may_lack_txns(session.peer, &self.engine) {
-            self.wait_for_streams(session.peer, &[vnode], may_wait).await;
+            self.barriers.wait_for_streams(session.peer, &[vnode], may_wait).await;
         }
     }
 
-    async fn send_held(self: &Arc<RepairService>, session: &mut ExchangeSession, step: HeldStep) {
+    async fn send_held(self: &Arc<ExchangeService>, session: &mut ExchangeSession, step: HeldStep) {
         let HeldStep { vnode, own_number, output, mut then } = step;
         match output {
             HeldOutput::Removals(message) => self.send_exchange_message(session, vnode, &message),
@@ -358,7 +358,7 @@ impl RepairService {
         };
         let (watermark, purged, cold) = self.charge_cpu(vnode, TRANSFER_COST, || {
             self.engine.store.read(vnode, clock::now(), |keys| {
-                let watermark = self.watermark_for(peer, vnode);
+                let watermark = self.gc.watermark_for(peer, vnode);
                 let is_purged = |hash: &u64| watermark.has_authors() && !keys.has_entry(*hash);
                 let purged: Vec<u64> = hashes.iter().copied().filter(is_purged).collect();
                 (watermark, purged, keys.records_of(hashes, &mut take, &mut gather))
@@ -417,7 +417,7 @@ impl RepairService {
         let frames = records.frames(vnode, watermark, number);
         self.metrics.exchange_entries_sent.add(records.ends.len() as u64);
         self.metrics.exchange_bytes_sent.add(frames.len() as u64);
-        self.exchanges.budget.lock().spend(frames.len());
+        self.budget.lock().spend(frames.len());
         self.replication.rate_limiter(peer).on_sent(records.cost());
         link.append(&frames, 0).is_ok()
     }
@@ -442,9 +442,8 @@ impl RepairService {
     pub(super) fn register_transfer(&self, peer: MemberIndex, vnode: VnodeId, cost: usize) -> u64 {
         let deadline = UnixMs(clock::now().0 + ACK_TIMEOUT_MS);
         let (node, mut sent) = (self.cluster.routes.node(peer), SyncSeq::default());
-        self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, _| {
-            sent = pending.on_sent(vnode, node)
-        });
+        self.pending_sync
+            .update_for(vnode.0..vnode.0 + 1, |pending, _| sent = pending.on_sent(vnode, node));
         let entries = SentEntries { peer, vnode, sent, deadline, cost, at: Instant::now() };
         let key = self.replication.pending_rpcs.lock().insert(PendingRpc::Transfer(entries));
         PUT_FROM_EXCHANGE | key.number()
@@ -453,11 +452,11 @@ impl RepairService {
     /// Handles the acknowledgement that the entries are in the peer's WAL.
     pub(crate) fn on_transfer_ack(&self, entries: &SentEntries) {
         let (vnode, node) = (entries.vnode, self.cluster.routes.node(entries.peer));
-        self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, _| {
+        self.pending_sync.update_for(vnode.0..vnode.0 + 1, |pending, _| {
             pending.on_confirmed(vnode, node, entries.sent);
         });
         self.replication.rate_limiter(entries.peer).on_ack(entries.cost, entries.at.elapsed());
-        self.exchanges.mailbox(entries.peer).wake();
+        self.mailboxes.of(entries.peer).wake();
     }
 
     /// Reads cold records on a blocking thread, without loading them into the store.
@@ -497,7 +496,7 @@ impl RepairService {
         self.metrics.exchange_bytes_sent.add(body.len() as u64);
         self.metrics.exchange_walk_bytes_sent.add(body.len() as u64);
         if message.is_rate_limited() {
-            self.exchanges.budget.lock().spend(body.len());
+            self.budget.lock().spend(body.len());
             self.replication.rate_limiter(peer).on_spent(LIST_COST * body.len());
         }
         if link.send(&Frame::Tree { vnode, kind: 0, body: &body }).is_err() {

@@ -130,7 +130,7 @@ impl TxnResender {
         let vnodes = mem::take(&mut self.vnodes_to_compare);
         if !vnodes.is_empty() {
             let node = self.repair.cluster.routes.node(self.peer);
-            self.repair.update_pending_sync(|pending, out| pending.on_resent(node, &vnodes, out));
+            self.repair.pending_sync.update(|pending, out| pending.on_resent(node, &vnodes, out));
         }
     }
 
@@ -166,7 +166,7 @@ impl TxnResender {
                 }
             }
             self.send_txns(link, &missing).await?;
-            self.repair.wait_for_replies(&[peer], node, || true).await;
+            self.repair.barriers.wait_for_replies(&[peer], node, || true).await;
         }
         (!link.is_closed()).then_some(())
     }
@@ -186,7 +186,7 @@ impl TxnResender {
         }
         let number = resends.reads.fetch_add(1, Ordering::AcqRel) + 1;
         let vnodes = Vec::from_iter(cluster.replica_vnodes());
-        self.repair.commit_before_sending(vnodes).await.then_some(())?;
+        self.repair.exchanges.commit_before_sending(vnodes).await.then_some(())?;
         let (engine, start) = (engine.clone(), from.clone());
         let txns = Arc::new(spawn_blocking(move || engine.read_last_txns(start)).await.ok()?);
         let is_empty = *from == TailCursor::default() && txns.after(from).next().is_none();
@@ -206,7 +206,9 @@ impl TxnResender {
     async fn send_txns(&mut self, link: &Outbox, txns: &[Vec<u8>]) -> Option<()> {
         let (repair, peer, mut txns) = (self.repair.clone(), self.peer, txns.iter().peekable());
         while txns.peek().is_some() {
-            while let Some(wait) = repair.transfer_wait(peer, link).filter(|_| !link.is_closed()) {
+            while let Some(wait) =
+                repair.exchanges.transfer_wait(peer, link).filter(|_| !link.is_closed())
+            {
                 sleep(wait).await;
             }
             let (mut records, mut cost) = (RecordBuffer::default(), 0);
@@ -215,10 +217,11 @@ impl TxnResender {
                 self.shared_part(txn).inspect(|part| records.push(part));
             }
             for vnode in mem::take(&mut self.flushed_vnodes) {
-                repair.send_flush_markers((peer, link), vnode).await.then_some(())?;
+                repair.exchanges.send_flush_markers((peer, link), vnode).await.then_some(())?;
             }
             if let Some(&vnode) = self.vnodes_to_compare.first().filter(|_| !records.is_empty()) {
                 repair
+                    .exchanges
                     .send_records((peer, link), vnode, &Watermark::NONE, &records)
                     .then_some(())?;
             }
@@ -244,8 +247,8 @@ impl TxnResender {
         let (repair, store) = (&self.repair, &self.repair.engine.store);
         let (vnode, hash) = (repair.cluster.vnode_of(key), store.seed().hash_key(key));
         let has_entry = || store.read(vnode, clock::now(), |keys| keys.has_entry(hash));
-        if !repair.is_shared(vnode, self.peer) {
-            let is_hint = repair.is_replica(vnode, self.peer) && has_entry();
+        if !repair.exchanges.is_shared(vnode, self.peer) {
+            let is_hint = repair.exchanges.is_replica(vnode, self.peer) && has_entry();
             self.vnodes_to_compare.extend(is_hint.then_some(vnode));
             return is_hint;
         }
@@ -257,7 +260,7 @@ impl TxnResender {
             self.flushed_vnodes.insert(vnode);
             return false;
         }
-        let watermark = repair.watermark_for(self.peer, vnode);
+        let watermark = repair.gc.watermark_for(self.peer, vnode);
         let is_included = has_entry()
             || watermark.has_authors() && !is_covered(record, &watermark.common().into());
         self.vnodes_to_compare.extend(is_included.then_some(vnode));
@@ -329,7 +332,7 @@ impl RepairService {
 
     pub(crate) fn on_txns_omitted(&self, peer: MemberIndex) {
         let node = self.cluster.routes.node(peer);
-        self.update_pending_sync_for(0..0, |pending, out| pending.on_txns_omitted(node, out));
+        self.pending_sync.update_for(0..0, |pending, out| pending.on_txns_omitted(node, out));
     }
 
     /// Whether `peer`, if it is in another region, may lack transactions that are too old to be
@@ -368,7 +371,7 @@ impl RepairService {
         records.into_iter().any(|record| {
             let vnode = decode_key(record).map(|key| self.cluster.vnode_of(key));
             vnode.is_ok_and(|it| {
-                self.is_replica(it, peer) && is_new_write(record, &known.of(it), &matches)
+                self.exchanges.is_replica(it, peer) && is_new_write(record, &known.of(it), &matches)
             })
         })
     }

@@ -271,17 +271,6 @@ impl Router {
         }
     }
 
-    /// The number of requests blocked here, from any node's clients, and of the keys that they wait
-    /// on.
-    pub fn blocked_counts(&self) -> (usize, usize) {
-        let groups = self.groups.all();
-        let tables = groups.iter().map(|group| &group.blocked).chain([&self.local.blocked]);
-        tables.fold((0, 0), |(requests, keys), blocked| {
-            let table = blocked.table.lock();
-            (requests + table.waits.len(), keys + table.waits.key_count())
-        })
-    }
-
     /// Periodic work: resends endings that peers may have missed, reroutes requests blocked on the
     /// wrong node, and retries reads whose coordinator is lost.
     pub(crate) fn poll_blocked(&self, batch: &mut Batch) {
@@ -428,6 +417,17 @@ impl Executor {
         while !self.local.blocked.table.lock().released.is_empty() && Instant::now() < deadline {
             sleep(Duration::from_millis(1)).await;
         }
+    }
+
+    /// The number of requests blocked here, from any node's clients, and of the keys that they wait
+    /// on.
+    pub fn blocked_counts(&self) -> (usize, usize) {
+        let groups = self.groups.all();
+        let tables = groups.iter().map(|group| &group.blocked).chain([&self.local.blocked]);
+        tables.fold((0, 0), |(requests, keys), blocked| {
+            let table = blocked.table.lock();
+            (requests + table.waits.len(), keys + table.waits.key_count())
+        })
     }
 }
 

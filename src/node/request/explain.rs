@@ -14,7 +14,6 @@ use kvorum_ring::slot::slot_of;
 use kvorum_storage::store::cold_read::Tier;
 
 use super::Executor;
-use super::router::Router;
 
 /// What a node knows about one key.
 #[derive(Clone, Debug)]
@@ -70,7 +69,7 @@ impl Executor {
                 .map(|&node| (node, self.cluster.reachability(node)))
                 .collect(),
             is_linear: self.groups.contains(vnode),
-            coordinator: self.router.leader_or_coordinator(vnode),
+            coordinator: self.router.locator.leader_or_coordinator(vnode),
             local: is_replica.then(|| self.local_key_state(vnode, key)),
         }
     }
@@ -78,8 +77,8 @@ impl Executor {
     fn local_key_state(&self, vnode: VnodeId, key: &[u8]) -> LocalKeyState {
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let engine = self.router.engine_of(vnode);
-        batch.now = self.router.read_time_of(vnode, batch.now);
+        let engine = self.router.locator.engine_of(vnode);
+        batch.now = self.router.locator.read_time_of(vnode, batch.now);
         let tier = engine.store.read(vnode, batch.now, |keys| keys.tier(key));
         let read = engine.run_loading_blocking(&mut batch, |batch| {
             engine.store.read(vnode, batch.now, |keys| {
@@ -115,7 +114,7 @@ impl Executor {
     }
 }
 
-impl Router {
+impl Executor {
     /// Asks the other replicas of a local key whether their state equals `state`. The reply is
     /// `head` followed by an array of the matching nodes, including this one; it is delivered to
     /// the next position in `replies`.

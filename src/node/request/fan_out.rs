@@ -23,11 +23,9 @@ use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_coordinator::admission::AdmissionError;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::reachability::check_quorum;
-use kvorum_coordinator::replica_set::Coordination;
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
-use kvorum_ring::layout::Layout;
 use kvorum_runtime::task::block_in_place;
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::mutation::Mutation;
@@ -68,13 +66,14 @@ impl Router {
             }
             FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
-        if !request.writes() && self.has_all_keys() {
+        if !request.writes() && self.locator.has_all_keys() {
             let all: Vec<VnodeId> = (0..self.cluster.routes.vnodes()).map(VnodeId).collect();
             return self.run_vnode_part(batch, request, kind, &all, out, reply_to);
         }
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
-        let (mut groups, serving_node) = (self.groups.all(), self.serving_nodes(request.writes()));
-        let is_covered = self.covered_vnodes(batch.scans_own_slots, request);
+        let (mut groups, serving_node) =
+            (self.groups.all(), self.locator.serving_nodes(request.writes()));
+        let is_covered = self.locator.covered_vnodes(batch.scans_own_slots, request);
         groups.retain(|group| is_covered(group.spec.home()));
         let is_wanted = |vnode: &VnodeId| !self.groups.contains(*vnode) && is_covered(*vnode);
         for vnode in self.cluster.used_vnodes().filter(is_wanted) {
@@ -124,75 +123,6 @@ impl Router {
             }
         }
         RequestOutcome::Pending
-    }
-
-    /// Which vnodes a client's request covers. One without a linked coordinator is always covered,
-    /// so that its keys are not left out silently.
-    fn covered_vnodes(
-        &self,
-        scans_own_slots: bool,
-        request: &Request<'_>,
-    ) -> impl Fn(VnodeId) -> bool {
-        let is_own_only =
-            scans_own_slots && !request.writes() && self.cluster.layout() == Layout::Spread;
-        let is_left_out =
-            |node| node != self.cluster.id() && self.cluster.reachability(node).is_linked();
-        // The slot map shows only the main ring, so its masters share the other rings too.
-        let master = |vnode: VnodeId| {
-            self.leader_or_coordinator(VnodeId(vnode.0 % self.cluster.routes.main_vnodes()))
-        };
-        move |vnode| !is_own_only || !master(vnode).is_some_and(is_left_out)
-    }
-
-    /// Whether this node certainly serves reads of every vnode, so that none needs a route.
-    fn has_all_keys(&self) -> bool {
-        let routes = &self.cluster.routes;
-        self.local.is_single_node()
-            && !self.groups.is_any()
-            && routes.vnodes() == routes.main_vnodes()
-            && self.serving_node(VnodeId(0), false).is_some()
-    }
-
-    /// [`Self::serving_node`] for many vnodes. Those of the main ring often have the same one.
-    fn serving_nodes(&self, writes: bool) -> impl Fn(VnodeId) -> Option<MemberIndex> {
-        let (routes, unsettled) = (&self.cluster.routes, &self.cluster.unsettled);
-        let is_uniform = routes.common_replica_set().is_some() && !unsettled.contains(VnodeId(0));
-        let common = is_uniform.then(|| self.serving_node(VnodeId(0), writes));
-        let main_vnodes = routes.main_vnodes();
-        move |vnode| match common {
-            Some(common) if vnode.0 < main_vnodes && !unsettled.contains(vnode) => common,
-            _ => self.serving_node(vnode, writes),
-        }
-    }
-
-    /// The node that serves `vnode`: its coordinator for a write; for a read, this node if it can.
-    /// A read does not wait for a coordinator whose link is lost, but goes to another replica.
-    fn serving_node(&self, vnode: VnodeId, writes: bool) -> Option<MemberIndex> {
-        let routes = &self.cluster.routes;
-        let (me, coordinator) = (routes.me(), routes.route(vnode).coordinator);
-        // A home that has yet to take over lacks keys.
-        let is_catching_up = || {
-            routes.coordination(vnode) == Coordination::AtHome
-                && !self.cluster.key_placement().is_idle(vnode)
-                && coordinator.is_none_or(|peer| routes.is_remote(peer))
-        };
-        if writes || routes.has_remote_replicas() && is_catching_up() {
-            return coordinator;
-        }
-        let is_eligible = |peer: &MemberIndex| routes.reachability(*peer).is_quorum_eligible();
-        let here = routes.is_serving(vnode, me) && is_eligible(&me);
-        if here && !self.cluster.unsettled.contains(vnode)
-            || self.cluster.key_placement().is_idle(vnode)
-        {
-            return Some(me);
-        }
-        let others = routes.all_replicas(vnode).iter().copied().filter(|&peer| peer != me);
-        coordinator
-            .into_iter()
-            .chain(others)
-            .chain(here.then_some(me))
-            .find(is_eligible)
-            .or(coordinator)
     }
 
     /// Runs the part of this node, which serves `vnodes`.
@@ -268,7 +198,7 @@ impl Router {
         if !scan::is_valid_cursor(scan.cursor, vnodes) {
             return reply_error(out, "ERR invalid cursor");
         }
-        let is_covered = self.covered_vnodes(batch.scans_own_slots, request);
+        let is_covered = self.locator.covered_vnodes(batch.scans_own_slots, request);
         if !is_covered(scan.cursor.vnode) {
             let next = (scan.cursor.vnode.0..vnodes).map(VnodeId).find(|vnode| is_covered(*vnode));
             let next = next.map_or(ScanCursor::START, |vnode| ScanCursor { vnode, position: 0 });
@@ -284,8 +214,8 @@ impl Router {
         let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
         let rest = rest.take_while(|vnode| !self.groups.contains(*vnode) && is_covered(*vnode));
         let (mut here, serving_node) =
-            (Vec::with_capacity(vnodes.into()), self.serving_nodes(false));
-        match self.has_all_keys() {
+            (Vec::with_capacity(vnodes.into()), self.locator.serving_nodes(false));
+        match self.locator.has_all_keys() {
             true => here.extend((scan.cursor.vnode.0..vnodes).map(VnodeId)),
             false => here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me))),
         }

@@ -400,7 +400,7 @@ impl Executor {
         let mode = forward.options.mode;
         // MOVE arrives with more arguments than its arity: the target's stored key was added.
         let is_complete = request.args.len() >= request.spec.arity.unsigned_abs() as usize;
-        if is_complete && self.router.is_linear(request) {
+        if is_complete && self.router.locator.is_linear(request) {
             let origin = RequestOrigin::Peer(forward.peer, forward.id);
             let execute = |batch: &mut Batch| {
                 self.router.execute(batch, request, out, &mut || forward.reply_to())
@@ -427,7 +427,7 @@ impl Executor {
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::SlotKeys) => {
-                self.router.answer_slot_keys(request.args, batch.now, out);
+                self.router.locator.answer_slot_keys(request.args, batch.now, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::Report) => {

@@ -21,6 +21,7 @@ mod handover_queue;
 mod inflight;
 mod invoke;
 pub mod local;
+mod locator;
 mod multi_key;
 mod offload;
 mod parked;
@@ -174,6 +175,11 @@ impl Executor {
                 coordinator: coordinator.clone(),
                 groups: groups.clone(),
                 executor: executor.clone(),
+                locator: locator::KeyLocator {
+                    engine: engine.clone(),
+                    cluster: cluster.clone(),
+                    groups: groups.clone(),
+                },
                 handover: HandoverQueue::default(),
                 gather_budget: Default::default(),
             };

@@ -15,21 +15,20 @@ use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::replication::Replication;
-use kvorum_base::id::{Slot, VnodeId};
 use kvorum_base::unlikely;
 use kvorum_command::spec::ExecKind;
 use kvorum_coordinator::admission::{AdmissionError, RouteDecision};
 use kvorum_peer::message::{ForwardMode, FwdStatus};
 use kvorum_resp::reply::Reply;
-use kvorum_ring::slot::slot_of;
 
 use super::Executor;
 use super::forward::Forwarder;
 use super::group::LinearGroups;
-use super::group::dispatch::{CROSS_GROUP, GroupConflict};
+use super::group::dispatch::CROSS_GROUP;
 use super::group::slot_locks::wanted_slots;
 use super::handover_queue::HandoverQueue;
 use super::invoke::run_keyless;
+use super::locator::{GroupConflict, KeyLocator};
 use super::multi_key::MultiKeyCommand;
 use super::permit::Permits;
 use super::quorum::QuorumCoordinator;
@@ -48,6 +47,8 @@ pub struct Router {
     pub(super) coordinator: Arc<QuorumCoordinator>,
     pub(super) groups: Arc<LinearGroups>,
     pub(super) executor: Weak<Executor>,
+    /// Finds where keys are.
+    pub locator: KeyLocator,
     /// Requests that wait for a coordinator handover.
     pub(crate) handover: HandoverQueue,
     /// Shares of the memory for copies of other shards' keys.
@@ -67,7 +68,7 @@ impl Router {
             return self.coordinator.reject(out, AdmissionError::PrefixMoving);
         }
         if self.groups.is_any() {
-            match self.group_for(request) {
+            match self.locator.group_for(request) {
                 Ok(Some(group)) => {
                     return self.execute_in_group(batch, &group, request, out, reply_to);
                 }
@@ -293,7 +294,7 @@ impl Router {
         }
         let count = parts.len();
         // Prefetch: the keys are in scattered cache lines.
-        let slots = self.prefetch(parts.clone().map(|keyed| keyed[0]), request.writes());
+        let slots = self.locator.prefetch(parts.clone().map(|keyed| keyed[0]), request.writes());
         let mut permits = Permits::default();
         let mut gather: Option<Arc<ScatterGather>> = None;
 
@@ -358,75 +359,5 @@ impl Router {
                 RequestOutcome::Replied(combined.0)
             }
         }
-    }
-
-    /// Prefetches the memory that requests for these keys will touch. Returns the keys' slots, for
-    /// reuse by the requests.
-    pub fn prefetch<'a>(
-        &self,
-        keys: impl Iterator<Item = &'a [u8]>,
-        writes: bool,
-    ) -> SmallVec<[Slot; 32]> {
-        let (mut slots, mut targets) = (SmallVec::new(), SmallVec::<[_; 32]>::new());
-        for key in keys {
-            let slot = slot_of(key);
-            slots.push(slot);
-            targets.push(self.prefetch_target(key, slot));
-        }
-        self.prefetch_targets(&targets, writes);
-        slots
-    }
-
-    /// The vnode and hash of a key.
-    #[inline]
-    pub fn prefetch_target(&self, key: &[u8], slot: Slot) -> (VnodeId, u64) {
-        (self.cluster.vnode_at(key, slot), self.engine.store.seed().hash_key(key))
-    }
-
-    /// Prefetches the keys with these vnodes and hashes.
-    pub fn prefetch_targets(&self, targets: &[(VnodeId, u64)], writes: bool) {
-        match targets[..] {
-            [] => {}
-            // Prefetch only the table slot, during routing; following it to the block now would
-            // stall.
-            [(vnode, hash)] => self.engine.store.prefetch_slot(vnode, hash),
-            _ if self.groups.has_shards() => self.prefetch_in_groups(targets, writes),
-            _ => self
-                .groups
-                .serving_leader()
-                .as_ref()
-                .map_or(&self.engine, |leader| &leader.engine)
-                .store
-                .prefetch(targets, writes),
-        }
-    }
-
-    #[inline(never)]
-    fn prefetch_in_groups(&self, targets: &[(VnodeId, u64)], writes: bool) {
-        let mut sorted = smallvec::SmallVec::<[_; 32]>::from_slice(targets);
-        sorted.sort_unstable_by_key(|(vnode, _)| *vnode);
-        let mut rest = &sorted[..];
-        while let [(first, _), ..] = *rest {
-            let group = self.groups.of_vnode(first);
-            let end = group.as_ref().map(|group| group.spec.vnodes.end);
-            let is_beside =
-                |vnode: VnodeId| end.map_or(!self.groups.contains(vnode), |end| vnode.0 < end);
-            let own;
-            (own, rest) = rest
-                .split_at(rest.iter().take_while(|(vnode, _)| is_beside(*vnode)).count().max(1));
-            let leader = group.and_then(|group| group.serving_executor());
-            leader
-                .as_ref()
-                .map_or(&self.engine, |leader| &leader.engine)
-                .store
-                .prefetch(own, writes);
-        }
-    }
-
-    /// The same for elements of one collection, with their scores in a sorted set.
-    pub fn prefetch_elements(&self, key: &[u8], elements: &[(f64, &[u8])]) {
-        let leader = self.groups.serving_leader();
-        let store = &leader.as_ref().map_or(&self.engine, |leader| &leader.engine).store;
-        store.prefetch_elements(self.cluster.vnode_of(key), key, elements);
     }
 }

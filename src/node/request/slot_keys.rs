@@ -17,6 +17,7 @@ use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 use kvorum_ring::slot::slot_of;
 
+use super::locator::KeyLocator;
 use super::router::Router;
 
 /// A request for the keys of one slot.
@@ -48,6 +49,32 @@ impl SlotKeysQuery {
 }
 
 impl Router {
+    /// Passes `query` to the slot's master if this node has no copy of the slot. Returns whether it
+    /// did; the reply then comes through `replies`.
+    pub fn forward_slot_keys(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        query: SlotKeysQuery,
+        replies: &Arc<ReplyQueue>,
+    ) -> bool {
+        let (routes, vnode) = (&self.cluster.routes, self.cluster.topology().vnode_of(query.slot));
+        let master = self.locator.remote_master(query.slot).and_then(|node| routes.index(node));
+        let Some(master) = master.filter(|_| !routes.has_full_copy(vnode, routes.me())) else {
+            return false;
+        };
+        let numbers = [query.slot.0.into(), query.database.0.into()].into_iter().chain(query.count);
+        let numbers = Vec::from_iter(numbers.map(|number: usize| number.to_string()));
+        let mut args = vec![specs::SLOT_KEYS.name.as_bytes()];
+        args.extend(numbers.iter().map(String::as_bytes));
+        let request = Request { spec: &specs::SLOT_KEYS, args: &args, ..*request };
+        let reply_to = ReplyTo::Session { position: replies.reserve(), replies: replies.clone() };
+        self.forwarder.forward(batch, &request, None, master, ForwardMode::WHOLE, reply_to);
+        true
+    }
+}
+
+impl KeyLocator {
     /// Answers `query` from this node's replicas.
     pub fn write_slot_keys(&self, query: SlotKeysQuery, now: UnixMs, out: &mut Reply) {
         let (topology, SlotKeysQuery { slot, database, count }) = (self.cluster.topology(), query);
@@ -70,31 +97,7 @@ impl Router {
         listed.iter().for_each(|key| out.bulk(key));
     }
 
-    /// Passes `query` to the slot's master if this node has no copy of the slot. Returns whether it
-    /// did; the reply then comes through `replies`.
-    pub fn forward_slot_keys(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        query: SlotKeysQuery,
-        replies: &Arc<ReplyQueue>,
-    ) -> bool {
-        let (routes, vnode) = (&self.cluster.routes, self.cluster.topology().vnode_of(query.slot));
-        let master = self.remote_master(query.slot).and_then(|node| routes.index(node));
-        let Some(master) = master.filter(|_| !routes.has_full_copy(vnode, routes.me())) else {
-            return false;
-        };
-        let numbers = [query.slot.0.into(), query.database.0.into()].into_iter().chain(query.count);
-        let numbers = Vec::from_iter(numbers.map(|number: usize| number.to_string()));
-        let mut args = vec![specs::SLOT_KEYS.name.as_bytes()];
-        args.extend(numbers.iter().map(String::as_bytes));
-        let request = Request { spec: &specs::SLOT_KEYS, args: &args, ..*request };
-        let reply_to = ReplyTo::Session { position: replies.reserve(), replies: replies.clone() };
-        self.forwarder.forward(batch, &request, None, master, ForwardMode::WHOLE, reply_to);
-        true
-    }
-
-    /// The receiving end of [`Self::forward_slot_keys`].
+    /// The receiving end of [`Router::forward_slot_keys`].
     pub(super) fn answer_slot_keys(&self, args: &[&[u8]], now: UnixMs, out: &mut Reply) {
         match SlotKeysQuery::parse(args) {
             Some(query) => self.write_slot_keys(query, now, out),

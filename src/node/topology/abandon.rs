@@ -19,19 +19,19 @@ use kvorum_meta::abandon::AbandonOutcome;
 use kvorum_meta::document::TopologyDocument;
 use kvorum_resp::reply::Reply;
 
+use super::TopologyService;
 use super::commands::{parse_node_id, write_lines};
 use super::meta_driver::{MetaView, REMOVED_ERROR};
 use super::progress::{format_nodes, weakening_lines};
-use crate::Node;
 use crate::common::batch::ReplyTo;
 use crate::common::{DONE, Request, RequestOutcome, reply_error};
 
 const USAGE: &str = "ERR usage: ABANDON n2, naming all members that are permanently lost";
 
-impl Node {
+impl TopologyService {
     /// Runs KV.CLUSTER ABANDON; `args` are the arguments after the subcommand.
     pub(crate) fn execute_abandon(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         view: &MetaView,
         request: &Request<'_>,
         args: &[&[u8]],
@@ -53,8 +53,8 @@ impl Node {
             write_lines(&describe_abandon(&view.document, &rest, &lost), out);
             return DONE;
         }
-        let node = self.clone();
-        let decided = async move { node.abandon(lost).await };
+        let service = self.clone();
+        let decided = async move { service.abandon(lost).await };
         self.reply_when_committed(request.protocol, reply_to(), decided)
     }
 

@@ -28,7 +28,7 @@ use kvorum_runtime::time::{Instant, sleep, timeout};
 use kvorum_runtime::{debug, error, info, warn};
 use kvorum_storage::store::dependent_write::PeerFormats;
 
-use crate::Node;
+use super::TopologyService;
 use crate::cluster::apply_topology::{ApplyTopologyError, peer_addresses};
 use crate::cluster::handover::StatusMessage;
 
@@ -39,7 +39,7 @@ const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(5);
 /// request timeout. A peer that takes longer is treated as in a network partition.
 const SWITCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
-impl Node {
+impl TopologyService {
     /// Applies a topology that is newer than this node's. Must run on the runtime. Concurrent calls
     /// are serialized; requests continue meanwhile.
     ///
@@ -47,7 +47,7 @@ impl Node {
     /// The topology was rejected. Nothing was changed, except that links to nodes that it does not
     /// list may have been closed.
     pub async fn apply_topology(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         topology: Topology,
     ) -> Result<(), ApplyTopologyError> {
         let _one = self.apply_lock.lock().await;
@@ -66,7 +66,7 @@ impl Node {
             info!(
                 "a failed coordinator is being replaced; not counting toward quorums until caught up"
             );
-            self.catch_up_after_absence();
+            self.repair.pending_sync.catch_up_after_absence();
         }
         let (epoch, members) = (topology.epoch(), peer_addresses(&topology));
         if let Some(links) = self.replication.running() {
@@ -88,12 +88,12 @@ impl Node {
             self.repair.spawn_exchanges();
         }
         info!(epoch = epoch.0, members = members.len(), "applied a newer topology");
-        let node = self.clone();
+        let service = self.clone();
         spawn(async move {
-            node.executor.wait_for_earlier_requests().await;
-            node.cluster.set_applied_epoch(epoch);
-            node.cluster.advance_fence(|peer| node.replication.is_linked(peer));
-            node.replication.broadcast_status(&node.engine);
+            service.executor.wait_for_earlier_requests().await;
+            service.cluster.set_applied_epoch(epoch);
+            service.cluster.advance_fence(|peer| service.replication.is_linked(peer));
+            service.replication.broadcast_status(&service.engine);
         });
         if must_wait {
             // Once fenced, no linked peer runs requests by the previous topology, and the writes
@@ -173,7 +173,8 @@ impl Node {
         self.check_fenced();
         let (node, fenced) = (self.cluster.routes.node(peer), status.fenced.0);
         self.repair
-            .update_pending_sync_for(0..0, |pending, out| pending.on_fenced(node, fenced, out));
+            .pending_sync
+            .update_for(0..0, |pending, out| pending.on_fenced(node, fenced, out));
     }
 
     /// Requests the topology of `peer` if this node needs its `epoch`.
@@ -187,7 +188,7 @@ impl Node {
     }
 
     /// Handles a topology request (empty `body`) or a topology sent by `peer`.
-    pub(crate) fn on_topology_message(self: &Arc<Node>, peer: MemberIndex, body: &[u8]) {
+    pub(crate) fn on_topology_message(self: &Arc<TopologyService>, peer: MemberIndex, body: &[u8]) {
         if body.is_empty() {
             let mut body = Vec::new();
             self.cluster.topology().encode(&mut body);
@@ -200,11 +201,11 @@ impl Node {
         let mut cursor = Cursor::new(body);
         match Topology::decode(&mut cursor).and_then(|topology| cursor.end().map(|()| topology)) {
             Ok(topology) => {
-                let node = self.clone();
+                let service = self.clone();
                 // Spawned because it waits for links to close, possibly the one that delivered this
                 // message.
                 spawn(async move {
-                    if let Err(why) = node.apply_topology(topology).await {
+                    if let Err(why) = service.apply_topology(topology).await {
                         debug!(%why, "topology from a peer not applied");
                     }
                 });
@@ -216,7 +217,7 @@ impl Node {
         }
     }
 
-    /// Persists and activates `topology`. Returns the result of [`Node::switch_routes`].
+    /// Persists and activates `topology`. Returns the result of [`TopologyService::switch_routes`].
     fn install_topology(&self, topology: Topology) -> Result<bool, ApplyTopologyError> {
         // Meanwhile no link can come up, and this node cannot be recorded as fully recovered.
         let _links = self.replication.link_up_lock.lock();
@@ -232,7 +233,7 @@ impl Node {
         let non_serving = self.cluster.droppable_vnodes();
         let before: BTreeSet<VnodeId> = self.cluster.assigned_vnodes().collect();
         let held_before: BTreeSet<VnodeId> = self.cluster.replica_vnodes().collect();
-        let watermarks = self.repair.lock_watermarks();
+        let watermarks = self.repair.gc.lock_watermarks();
         // Dropped keys must not look deleted to a peer that still runs an exchange with this node.
         let released = self.cluster.released_vnodes(&topology);
         released.iter().for_each(|&vnode| self.engine.store.reset_watermark(vnode));
@@ -252,25 +253,44 @@ impl Node {
         self.cluster.mark_only_replicas(&self.engine);
         let (share, now) =
             (Ownership { created, ..self.cluster.ownership() }, self.cluster.monotonic_now());
-        self.repair.update_pending_sync(|pending, out| pending.on_topology(share, now, out));
-        self.repair.update_gc_members();
+        self.repair.pending_sync.update(|pending, out| pending.on_topology(share, now, out));
+        self.repair.gc.update_gc_members();
         let added = self.cluster.assigned_vnodes().filter(|vnode| !before.contains(vnode));
         let added: Vec<VnodeId> = added.collect();
-        self.repair.reset_watermarks(&added);
+        self.repair.gc.reset_watermarks(&added);
         // Also of vnodes that it holds only to receive whole transactions during a move.
         for vnode in self.cluster.replica_vnodes().filter(|vnode| !held_before.contains(vnode)) {
             if self.engine.store.counts(vnode).key_count > 0 {
                 let absorb =
                     |pending: &mut PendingSync, out: &mut _| pending.on_hints_absorbed(vnode, out);
-                self.repair.update_pending_sync_for(vnode.0..vnode.0 + 1, absorb);
+                self.repair.pending_sync.update_for(vnode.0..vnode.0 + 1, absorb);
             }
         }
         drop(watermarks);
         for peer in self.cluster.peers().filter(|&peer| self.replication.is_linked(peer)) {
-            self.repair.start_exchanges_with(peer);
+            self.repair.exchanges.start_exchanges_with(peer);
         }
         self.cluster.update_local_state(&self.engine);
         self.regions.on_topology();
         Ok(must_wait)
+    }
+
+    /// Marks this node as no longer a member.
+    pub(crate) fn mark_removed(&self) {
+        if !self.cluster.config_check.mark_removed() {
+            return;
+        }
+        error!("this node was removed from the cluster; it no longer counts toward quorums");
+        self.cluster.update_local_state(&self.engine);
+        self.replication.broadcast_status(&self.engine);
+    }
+
+    /// Persists the removal in the data directory. Must run on the runtime.
+    pub(crate) fn persist_removal(&self, epoch: Epoch) {
+        // This writes to disk, so move the runtime's other tasks to another thread.
+        let persisted = block_in_place(|| self.engine.node_state.record_decommission(epoch));
+        if let Err(why) = persisted {
+            warn!(%why, "cannot persist this node's removal from the cluster");
+        }
     }
 }

@@ -40,10 +40,10 @@ use kvorum_ring::topology::{Epoch, Topology};
 use kvorum_runtime::task::spawn;
 use kvorum_runtime::time::{Instant, sleep};
 
+use super::TopologyService;
 use super::join_settings::JoinSettings;
 use super::meta_driver::{MetaView, REMOVED_ERROR};
 use super::progress::{WARNING, describe_change, planned_layout, weakening_lines};
-use crate::Node;
 use crate::common::batch::ReplyTo;
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::{DONE, Request, RequestOutcome, reply_error};
@@ -161,10 +161,10 @@ pub(crate) fn with_error_code(why: &str) -> String {
     if has_code { why.to_owned() } else { format!("ERR {why}") }
 }
 
-impl Node {
+impl TopologyService {
     /// Runs KV.CLUSTER.
     pub(crate) fn execute_cluster_command(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
@@ -251,8 +251,8 @@ impl Node {
                 );
             }
         };
-        let node = self.clone();
-        let committed = async move { node.propose_with_retry(proposal).await };
+        let service = self.clone();
+        let committed = async move { service.propose_with_retry(proposal).await };
         self.reply_when_committed(request.protocol, reply_to(), committed)
     }
 
@@ -301,19 +301,19 @@ impl Node {
 
     /// Replies with the new topology's epoch once `committed` resolves.
     pub(crate) fn reply_when_committed(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         protocol: Protocol,
         reply_to: ReplyTo,
         committed: impl Future<Output = MetaResponse> + Send + 'static,
     ) -> RequestOutcome {
-        let node = self.clone();
+        let service = self.clone();
         spawn(async move {
             let mut reply = Reply::new(protocol);
             match committed.await {
                 Ok(epoch) => reply.integer(epoch.0 as i64),
                 Err(why) => reply.error(with_error_code(&why)),
             }
-            node.complete_deferred(reply_to, &reply);
+            service.complete_deferred(reply_to, &reply);
         });
         RequestOutcome::Pending
     }
@@ -390,13 +390,13 @@ impl Node {
 
     /// Admits a joining node and replies with a topology that lists it.
     fn admit_member(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         view: &MetaView,
         member: Member,
         protocol: Protocol,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        let (node, epoch) = (self.clone(), view.document.epoch());
+        let (service, epoch) = (self.clone(), view.document.epoch());
         let known = view.document.topology.member(member.node);
         // Use the member's current address.
         let known =
@@ -404,7 +404,7 @@ impl Node {
         spawn(async move {
             let mut reply = Reply::new(protocol);
             let since = match known {
-                _ if node.cluster.config_check.is_removed() => Err(REMOVED_ERROR.to_owned()),
+                _ if service.cluster.config_check.is_removed() => Err(REMOVED_ERROR.to_owned()),
                 Some(known) if ![DEFAULT_REGION, &known.region].contains(&&*member.region) => {
                     Err(format!(
                         "the cluster has {} in region {}, not in {}",
@@ -414,20 +414,20 @@ impl Node {
                 // A retry after a lost reply, or a member added by an operator, possibly with a
                 // weight.
                 Some(known) if known.endpoints() == member.endpoints() => Ok(epoch),
-                Some(known) if node.is_member_alive(known.node) => Err(format!(
+                Some(known) if service.is_member_alive(known.node) => Err(format!(
                     "TRYAGAIN {} runs at {}: a new node needs an id that was never used",
                     known.node,
                     known.endpoints().for_clients()
                 )),
                 // The member returns with a new address and without its data directory.
                 Some(_) => Ok(epoch),
-                None => match node.commit_request(vec![TopologyOp::Add(member.clone())]) {
-                    Ok(proposal) => node.propose(proposal).await,
+                None => match service.commit_request(vec![TopologyOp::Add(member.clone())]) {
+                    Ok(proposal) => service.propose(proposal).await,
                     Err(why) => Err(why),
                 },
             };
             match since {
-                Ok(since) => match node.wait_for_topology(since).await {
+                Ok(since) => match service.wait_for_topology(since).await {
                     // After a restart, the topology may be ahead of what is known to be committed.
                     Some(topology) if topology.member(member.node).is_none() => {
                         reply.error(format!("TRYAGAIN {} has just been removed", member.node));
@@ -441,7 +441,7 @@ impl Node {
                 },
                 Err(why) => reply.error(with_error_code(&why)),
             }
-            node.complete_deferred(reply_to, &reply);
+            service.complete_deferred(reply_to, &reply);
         });
         RequestOutcome::Pending
     }

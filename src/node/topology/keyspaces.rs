@@ -28,8 +28,8 @@ use kvorum_ring::prefix_move::MoveFailure;
 use kvorum_ring::region::{RegionError, RingScope, ScopeOptions};
 use kvorum_runtime::task::spawn;
 
+use super::TopologyService;
 use super::commands::with_error_code;
-use crate::Node;
 use crate::common::batch::ReplyTo;
 use crate::common::{DONE, Request, RequestOutcome, reply_error};
 
@@ -74,14 +74,14 @@ fn parse_scope(options: &[&[u8]]) -> Result<ScopeOptions, String> {
     })
 }
 
-impl Node {
+impl TopologyService {
     /// Schedules the exchanges that a contract change requires, and reports their progress.
-    pub(crate) fn poll_contract_change(self: &Arc<Node>) -> ContractReport {
+    pub(crate) fn poll_contract_change(self: &Arc<TopologyService>) -> ContractReport {
         if let Some(since) = self.cluster.comparison_due() {
-            self.repair.update_pending_sync(PendingSync::on_contract_changed);
+            self.repair.pending_sync.update(PendingSync::on_contract_changed);
             self.cluster.record_comparison_start(since);
         }
-        let has_hints = |peer| self.repair.hints_for(self.cluster.routes.node(peer)).0 > 0;
+        let has_hints = |peer| self.repair.hints.hints_for(self.cluster.routes.node(peer)).0 > 0;
         self.cluster.contract_report(self.cluster.peers().any(has_hints), self.poll_prefix_move())
     }
 
@@ -152,7 +152,7 @@ impl Node {
 
     /// Runs KV.KEYSPACE.
     pub(crate) fn execute_keyspace(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
@@ -209,16 +209,16 @@ impl Node {
             }
             _ => return reply_error(out, "ERR syntax error"),
         };
-        let (node, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
+        let (service, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
         let prefix = request.args[2].to_vec();
         spawn(async move {
             let mut reply = Reply::new(protocol);
             let is_created =
                 matches!(proposal, MetaRequest::Create(..) | MetaRequest::CreateInRegions(..));
-            match node.change_keyspace(&prefix, proposal).await {
+            match service.change_keyspace(&prefix, proposal).await {
                 Ok(()) if is_created && policy.is_some() => {
                     let set_policy = MetaRequest::SetPolicy(prefix.clone(), policy);
-                    match node.change_keyspace(&prefix, set_policy).await {
+                    match service.change_keyspace(&prefix, set_policy).await {
                         Ok(()) => reply.ok(),
                         Err(why) => reply.error(format!(
                             "ERR the keyspace was created, but may lack its POLICY; set it by \
@@ -229,7 +229,7 @@ impl Node {
                 Ok(()) => reply.ok(),
                 Err(why) => reply.error(with_error_code(&why)),
             }
-            node.complete_deferred(reply_to, &reply);
+            service.complete_deferred(reply_to, &reply);
         });
         RequestOutcome::Pending
     }
@@ -315,7 +315,7 @@ impl Node {
         let topology = self.wait_for_topology(epoch).await;
         let topology = topology
             .ok_or("UNCERTAIN the change is committed, but this node has not applied it yet")?;
-        self.poll_data_limits();
+        self.limiter.poll_data_limits();
         let is_prefix_move = topology.prefix_move().is_some_and(|shift| shift.since >= epoch.0);
         if is_prefix_move { self.wait_for_prefix_move(prefix, contract).await } else { Ok(()) }
     }

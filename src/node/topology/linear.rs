@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::Node;
+use super::TopologyService;
 use crate::common::batch::ReplyTo;
 use crate::common::{Request, RequestOutcome, reply_error};
 use crate::linear::view::GroupView;
@@ -12,10 +12,10 @@ use kvorum_runtime::task::spawn;
 
 use super::commands::with_error_code;
 
-impl Node {
+impl TopologyService {
     /// Runs KV.LINEAR.
     pub(crate) fn execute_linear(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
@@ -31,17 +31,17 @@ impl Node {
         if groups.is_empty() {
             return reply_error(out, "ERR no such keyspace of level linear, see KV.KEYSPACE LIST");
         }
-        let (node, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
+        let (service, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
         spawn(async move {
             let mut reply = Reply::new(protocol);
             let done = match is_recovery {
-                true => node.recover_groups(groups, &mut reply).await,
-                false => node.transfer_groups(groups, &mut reply).await,
+                true => service.recover_groups(groups, &mut reply).await,
+                false => service.transfer_groups(groups, &mut reply).await,
             };
             if let Err(why) = done {
                 reply.error(with_error_code(&why));
             }
-            node.complete_deferred(reply_to, &reply);
+            service.complete_deferred(reply_to, &reply);
         });
         RequestOutcome::Pending
     }

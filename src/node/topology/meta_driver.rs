@@ -39,7 +39,7 @@ use kvorum_runtime::time::{Instant, Ticker, sleep, timeout};
 use kvorum_runtime::{debug, error, info, warn};
 use kvorum_storage::node_state::require_together;
 
-use crate::Node;
+use super::TopologyService;
 
 /// Elections are rare, and no data request waits for one.
 const RAFT_TIMING: RaftTiming = RaftTiming { heartbeat_ms: 250, election_timeout_ms: 1_500 };
@@ -156,11 +156,11 @@ impl UnreachableMembers {
         is_due
     }
 
-    fn poll(&mut self, node: &Node, now: MonotonicMs) -> BTreeSet<NodeId> {
-        let routes = &node.cluster.routes;
+    fn poll(&mut self, service: &TopologyService, now: MonotonicMs) -> BTreeSet<NodeId> {
+        let routes = &service.cluster.routes;
         let is_down = |peer: &MemberIndex| routes.reachability(*peer) == Reachability::Down;
         let down: BTreeSet<NodeId> =
-            node.cluster.peers().filter(is_down).map(|peer| routes.node(peer)).collect();
+            service.cluster.peers().filter(is_down).map(|peer| routes.node(peer)).collect();
         self.0.retain(|node, _| down.contains(node));
         down.into_iter().for_each(|node| _ = self.0.entry(node).or_insert(now));
         let overdue = self.0.iter().filter(|(_, since)| now.since(**since) >= UNREACHABLE_AFTER_MS);
@@ -177,7 +177,7 @@ impl UnreachableMembers {
     }
 }
 
-impl Node {
+impl TopologyService {
     /// The local view of the metadata group; `None` until it has started.
     pub fn topology_view(&self) -> Option<MetaView> {
         self.meta.view.lock().clone()
@@ -325,22 +325,22 @@ impl Node {
     }
 
     /// Spawns the driver task, which runs as long as the node.
-    pub(crate) fn spawn_meta(self: &Arc<Node>) {
+    pub(crate) fn spawn_meta(self: &Arc<TopologyService>) {
         let Some(receiver) = self.meta.receiver.lock().take() else { return };
-        let node = Arc::downgrade(self);
+        let service = Arc::downgrade(self);
         spawn(async move {
             let mut receiver = receiver;
-            while let Some(node) = node.upgrade() {
-                let start = node.engine.node_state.incarnation().start;
-                match node.load_meta_group() {
-                    Ok(group) => node.run_meta_group(group, start, &mut receiver).await,
+            while let Some(service) = service.upgrade() {
+                let start = service.engine.node_state.incarnation().start;
+                match service.load_meta_group() {
+                    Ok(group) => service.run_meta_group(group, start, &mut receiver).await,
                     Err(why) => {
                         error!(%why, "cannot load the metadata group state; not taking part in topology \
                              decisions")
                     }
                 }
-                let has_failed = node.engine.node_state.incarnation().start == start;
-                drop(node);
+                let has_failed = service.engine.node_state.incarnation().start == start;
+                drop(service);
                 if has_failed {
                     sleep(DISK_RETRY_PAUSE).await;
                 }
@@ -378,7 +378,7 @@ impl Node {
     /// cannot be written, or has turned out to be an older copy: the group must then be loaded
     /// again.
     async fn run_meta_group(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         mut group: MetaGroup,
         start: u32,
         receiver: &mut mpsc::Receiver<MetaEvent>,
@@ -470,7 +470,7 @@ impl Node {
 
     /// Updates the group with the current time and the state of the other components.
     fn tick_meta_group(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         group: &mut MetaGroup,
         unreachable: &mut UnreachableMembers,
         out: &mut Ready,
@@ -481,9 +481,9 @@ impl Node {
         let now = self.cluster.monotonic_now();
         let decided = &group.document().topology;
         if decided.epoch() > self.cluster.topology().epoch() && self.apply_lock.try_lock().is_ok() {
-            let (node, decided) = (self.clone(), decided.clone());
+            let (service, decided) = (self.clone(), decided.clone());
             spawn(async move {
-                if let Err(why) = node.apply_topology(decided).await {
+                if let Err(why) = service.apply_topology(decided).await {
                     debug!(%why, "committed topology not applied");
                 }
             });
@@ -508,7 +508,7 @@ impl Node {
                 group.submit(NO_WAITER_ID, MetaRequest::Commit(vec![op]), now, out);
             }
             // The exchange task for these peers may have gone idle since it last checked.
-            self.repair.update_pending_sync_for(0..0, |_, out| {
+            self.repair.pending_sync.update_for(0..0, |_, out| {
                 out.extend(sources.into_iter().map(Effect::StartExchange));
             });
         }
@@ -582,7 +582,7 @@ impl Node {
     fn has_unacknowledged_data(&self) -> bool {
         self.cluster.peers().any(|peer| {
             let node = self.cluster.routes.node(peer);
-            self.repair.hints_for(node).0 > 0 || self.replication.lag_of(node).changes > 0
+            self.repair.hints.hints_for(node).0 > 0 || self.replication.lag_of(node).changes > 0
         })
     }
 

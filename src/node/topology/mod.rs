@@ -11,3 +11,65 @@ pub(crate) mod meta_driver;
 pub mod prefix_move;
 pub mod progress;
 pub(super) mod users;
+
+use std::sync::Arc;
+
+use crate::access::AccessControl;
+use crate::cluster::Cluster;
+use crate::common::options::Options;
+use crate::data_limits::DataLimiter;
+use crate::engine::Engine;
+use crate::linear::LinearService;
+use crate::regions::RegionService;
+use crate::repair::RepairService;
+use crate::replication::Replication;
+use crate::request::Executor;
+
+/// Proposes changes of the members, keyspaces and users, and applies the committed ones.
+pub struct TopologyService {
+    access: Arc<AccessControl>,
+    engine: Arc<Engine>,
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    executor: Arc<Executor>,
+    linear: Arc<LinearService>,
+    repair: Arc<RepairService>,
+    regions: Arc<RegionService>,
+    limiter: Arc<DataLimiter>,
+    meta: meta_driver::MetaDriver,
+    prefix_search: prefix_move::PrefixSearch,
+    users: users::UserReplication,
+    /// Held while a topology is applied.
+    apply_lock: tokio::sync::Mutex<()>,
+}
+
+impl TopologyService {
+    pub(super) fn new(
+        executor: &Arc<Executor>,
+        linear: &Arc<LinearService>,
+        repair: &Arc<RepairService>,
+        regions: &Arc<RegionService>,
+        limiter: &Arc<DataLimiter>,
+        options: Options,
+    ) -> TopologyService {
+        TopologyService {
+            access: executor.local.access.clone(),
+            engine: executor.engine.clone(),
+            cluster: executor.cluster.clone(),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            linear: linear.clone(),
+            repair: repair.clone(),
+            regions: regions.clone(),
+            limiter: limiter.clone(),
+            meta: meta_driver::MetaDriver::new(
+                options.contract,
+                options.remove_lost_after_ms,
+                (options.region, options.zone),
+            ),
+            prefix_search: Default::default(),
+            users: Default::default(),
+            apply_lock: Default::default(),
+        }
+    }
+}

@@ -19,7 +19,7 @@ use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::thread;
 use kvorum_runtime::time::{Instant, sleep};
 
-use crate::Node;
+use super::TopologyService;
 
 /// Timeout for a prefix move, in which every member scans all of its keys twice.
 pub const PREFIX_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -47,9 +47,9 @@ impl PrefixSearch {
     }
 }
 
-impl Node {
+impl TopologyService {
     /// Does the local work of the current phase, and returns the latest search result.
-    pub(crate) fn poll_prefix_move(self: &Arc<Node>) -> PrefixCheck {
+    pub(crate) fn poll_prefix_move(self: &Arc<TopologyService>) -> PrefixCheck {
         let topology = self.cluster.topology();
         if let Some(prefix_move) =
             topology.prefix_move().filter(|one| one.since <= self.cluster.fenced().0)

@@ -18,8 +18,8 @@ use kvorum_ring::region::Regions;
 use kvorum_ring::topology::main_ring::sort_by_priority;
 use kvorum_ring::topology::{MigrationStage, Topology};
 
+use super::TopologyService;
 use super::meta_driver::MetaView;
-use crate::Node;
 
 const TOGETHER_COMMAND: &str = "kvorum cluster commit layout together";
 
@@ -234,14 +234,15 @@ fn remaining_s(since: MonotonicMs, now: MonotonicMs, done: usize, left: usize) -
     (done > 0).then(|| now.since(since) * left as u64 / done as u64 / 1_000)
 }
 
-impl Node {
+impl TopologyService {
     /// The known or estimated size of each vnode, in bytes.
     pub(crate) fn vnode_sizes(&self) -> Vec<u64> {
         let me = self.cluster.routes.me();
         let own = |vnode: VnodeId| {
             let is_serving = self.cluster.routes.is_serving(vnode, me);
-            is_serving
-                .then(|| self.executor.router.engine_of(vnode).store.counts(vnode).stored as u64)
+            is_serving.then(|| {
+                self.executor.router.locator.engine_of(vnode).store.counts(vnode).stored as u64
+            })
         };
         let own: Vec<Option<u64>> = self.engine.vnodes().map(own).collect();
         let known = own.iter().flatten();
@@ -354,6 +355,23 @@ impl Node {
             ));
         }
         lines
+    }
+
+    /// One line for each member that cannot write to its disk, and so holds up a change of members.
+    fn disk_stall_lines(&self) -> Vec<String> {
+        let line = |node: NodeId| {
+            let disk = self.limiter.usage_of(node).disk;
+            // The WAL may still have preallocated space while no topology can be saved.
+            let is_full = disk.is_full();
+            let usage = match disk.limit {
+                0 => String::new(),
+                limit => format!(" ({} of {} used)", format_bytes(disk.used), format_bytes(limit)),
+            };
+            (is_full || self.cluster.is_log_failing(node, &self.engine)).then(|| {
+                format!("{node} cannot write to its disk{usage}: vnodes that need it wait")
+            })
+        };
+        self.cluster.topology().members().iter().filter_map(|member| line(member.node)).collect()
     }
 }
 

@@ -15,7 +15,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Node;
+use super::TopologyService;
 use crate::access::user_change::{UserChange, has_same_users};
 use crate::cluster::capabilities::Capability;
 use crate::common::batch::ReplyTo;
@@ -59,7 +59,7 @@ pub(crate) struct UserReplication {
     unrecorded_file: tokio::sync::Mutex<Option<UserDocument>>,
 }
 
-impl Node {
+impl TopologyService {
     /// Puts the stored users in force. Those of the ACL `file` are a new cluster's first users. A
     /// single node also applies what was edited since it last read the file; a member of a cluster
     /// does not, because an old copy of the file would bring deleted users back.
@@ -90,7 +90,7 @@ impl Node {
     }
 
     /// Starts the replication, and returns once logins can be decided.
-    pub(crate) async fn start_users(self: &Arc<Node>) {
+    pub(crate) async fn start_users(self: &Arc<TopologyService>) {
         spawn(self.clone().report_users_loop());
         let is_compared = || {
             let peers = self.users.peers.lock();
@@ -102,10 +102,10 @@ impl Node {
             warn!("most members are unreachable; using the stored users, which may be out of date");
         }
         self.access.set_current();
-        let node = self.clone();
+        let service = self.clone();
         spawn(async move {
             while let Err(why) =
-                node.commit_file(&mut *node.users.unrecorded_file.lock().await).await
+                service.commit_file(&mut *service.users.unrecorded_file.lock().await).await
             {
                 let why = why.escape_ascii();
                 warn!(%why, "the ACL file's users apply only on this node so far; retrying");
@@ -114,7 +114,7 @@ impl Node {
     }
 
     /// Persists each new version and reports it, and sends it to peers that lag.
-    async fn report_users_loop(self: Arc<Node>) {
+    async fn report_users_loop(self: Arc<TopologyService>) {
         let mut changes = self.access.changes();
         // A peer may have sent newer users already.
         let mut persisted =
@@ -216,23 +216,23 @@ impl Node {
     /// Changes the cluster's users. The reply goes to the next position in `replies`: for a
     /// deletion the number of deleted users, otherwise OK.
     pub fn change_users(
-        self: &Arc<Node>,
+        self: &Arc<TopologyService>,
         change: UserChange,
         protocol: Protocol,
         replies: &Arc<ReplyQueue>,
     ) {
         let reply_to = ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
-        let node = self.clone();
+        let service = self.clone();
         spawn(async move {
             let mut reply = Reply::new(protocol);
-            match node.commit_in_turn(&change).await {
+            match service.commit_in_turn(&change).await {
                 Ok(deleted) if matches!(change, UserChange::Delete(_)) => {
                     reply.integer(deleted as i64)
                 }
                 Ok(_) => reply.ok(),
                 Err(line) => reply.error(line),
             }
-            node.complete_deferred(reply_to, &reply);
+            service.complete_deferred(reply_to, &reply);
         });
     }
 

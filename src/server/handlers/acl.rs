@@ -120,7 +120,7 @@ fn submit(server: &Server, session: &mut Session, change: UserChange) -> Result<
     if !matches!(change, UserChange::Delete(_)) && server.is_peer_port_open {
         return Err(format!("ERR {OPEN_PEER_PORT}").into());
     }
-    server.node.change_users(change, session.protocol, &session.replies);
+    server.node.topology.change_users(change, session.protocol, &session.replies);
     session.track_pending(Submitted::Pending, ExpectedReply::Write);
     session.is_changing_users = true;
     Ok(())
@@ -139,7 +139,7 @@ fn save(server: &Server, session: &Session) -> Result<(), ErrorLine> {
     write_acl_file(path, &text)
         .map_err(|why| format!("ERR cannot write {}: {why}", path.display()))?;
     let saved = document_of(users.all().map(|user| &**user));
-    RuntimeHandle::current().block_on(server.node.record_saved_file(saved));
+    RuntimeHandle::current().block_on(server.node.topology.record_saved_file(saved));
     Ok(())
 }
 

@@ -61,7 +61,7 @@ pub(crate) fn run(
             viewpoint,
             master,
             |vnode| node.cluster.preference_list(vnode).collect(),
-            |vnode| node.executor.router.leader_or_coordinator(vnode),
+            |vnode| node.executor.router.locator.leader_or_coordinator(vnode),
             |member| node.cluster.reachability(member),
         )
     };
@@ -197,5 +197,5 @@ fn slot_keys(
     {
         return session.track_pending(Submitted::Pending, ExpectedReply::Read);
     }
-    router.write_slot_keys(query, session.batch.now(), out);
+    router.locator.write_slot_keys(query, session.batch.now(), out);
 }

@@ -341,7 +341,7 @@ fn write_server(server: &Server, text: &mut InfoWriter) {
 
 fn write_clients(server: &Server, text: &mut InfoWriter) {
     text.counters(server, MetricSection::Clients);
-    let (waits, keys) = server.node.executor.router.blocked_counts();
+    let (waits, keys) = server.node.executor.blocked_counts();
     text.field("blocked_clients", server.clients.blocked());
     text.field("total_blocking_keys", keys);
     text.field("tracking_clients", server.node.pubsub.tracking_stats().clients);
@@ -600,7 +600,7 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
             names(&node.cluster.peers_without_transition_contract()),
         );
     }
-    let keyspaces = node.keyspaces();
+    let keyspaces = node.topology.keyspaces();
     text.field("keyspaces", keyspaces.len());
     for (number, one) in keyspaces.iter().enumerate().skip(1) {
         let (prefix, level, state) = (one.prefix.escape_ascii(), one.level(), one.state);
@@ -610,14 +610,15 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
             format_args!("prefix=\"{prefix}\",level={level},n={n},r={r},w={w},state={state}"),
         );
     }
-    let coordinated = all_vnodes(server)
-        .filter(|&v| node.executor.router.leader_or_coordinator(v) == Some(node.cluster.id()));
+    let coordinated = all_vnodes(server).filter(|&v| {
+        node.executor.router.locator.leader_or_coordinator(v) == Some(node.cluster.id())
+    });
     text.field("vnodes", topology.main_vnodes());
     text.field("vnodes_of_keyspaces", topology.vnodes() - topology.main_vnodes());
     text.field("vnodes_held", topology.vnodes_of(node.cluster.id()).count());
     text.field("vnodes_to_take_over", node.cluster.vnodes_to_transfer());
     text.field("fenced_epoch", node.cluster.fenced().0);
-    let change = node.change_progress();
+    let change = node.topology.change_progress();
     let way = change.map_or("none", |change| if change.is_rollback { "back" } else { "forth" });
     let change = change.unwrap_or_default();
     text.field("change", way);
@@ -631,7 +632,7 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
     let waits_for = node.repair.unready_reason();
     text.field("ready", u8::from(waits_for.is_none()));
     text.field("waits_for", kv_status::one_line(&waits_for.unwrap_or_default()));
-    let remembered = node.repair.tombstone_backlog();
+    let remembered = node.repair.gc.tombstone_backlog();
     text.field("deletes_remembered", remembered.as_ref().map_or(0, |remembered| remembered.keys));
     text.field(
         "deletes_remembered_ms",
@@ -723,7 +724,7 @@ fn write_peers(server: &Server, text: &mut InfoWriter) {
             &format!("pace_{peer}"),
             format_args!("rate={rate},latency_us={us},quiet_us={quiet_us}"),
         );
-        let (keys, bytes) = node.repair.hints_for(peer);
+        let (keys, bytes) = node.repair.hints.hints_for(peer);
         text.field(&format!("hints_for_{peer}"), format_args!("keys={keys},bytes={bytes}"));
         let state = node.cluster.reachability(peer).name();
         let (received, sent) = (counters.bytes_in.read(), counters.bytes_out.read());
@@ -746,7 +747,7 @@ pub(crate) fn keys_by_database(server: &Server) -> BTreeMap<Database, KeyCounts>
     let mut all: BTreeMap<Database, KeyCounts> = BTreeMap::new();
     for vnode in server.node.cluster.topology().vnodes_of(server.node.cluster.id()) {
         for (database, keys) in
-            server.node.executor.router.engine_of(vnode).store().databases(vnode)
+            server.node.executor.router.locator.engine_of(vnode).store().databases(vnode)
         {
             let sum = all.entry(database).or_default();
             *sum = sum.plus(keys);

@@ -166,8 +166,8 @@ fn add_replication(server: &Server, set: &mut MetricSet) {
     let help = "Vnodes of this node that may have missed writes.";
     set.gauge("unsettled_vnodes", help, node.cluster.vnodes_unsettled());
     let help = "The limit on hints: hints-max, or less under maxmemory and maxdisk.";
-    set.gauge("hints_max_bytes", help, node.repair.hints_limit());
-    let backlog = node.repair.tombstone_backlog();
+    set.gauge("hints_max_bytes", help, node.repair.hints.hints_limit());
+    let backlog = node.repair.gc.tombstone_backlog();
     let (keys, age_ms) = backlog.map_or((0, 0), |backlog| (backlog.keys, backlog.age_ms));
     set.gauge("overdue_tombstones", "Tombstones whose garbage collection is overdue.", keys);
     let age = Duration::from_millis(age_ms);
@@ -180,11 +180,11 @@ fn add_topology(node: &Node, set: &mut MetricSet) {
     set.gauge("members", "Members of the cluster.", topology.members().len());
     let held = topology.vnodes_of(node.cluster.id()).count();
     set.gauge("held_vnodes", "Vnodes of which this node is a replica.", held);
-    let voters = node.topology_view().map(|view| view.voters).unwrap_or_default();
+    let voters = node.topology.topology_view().map(|view| view.voters).unwrap_or_default();
     set.gauge("voters", "Members that vote on changes of the topology.", voters.len());
     let reachable = voters.iter().filter(|voter| is_reachable(node.cluster.reachability(**voter)));
     set.gauge("reachable_voters", "Voters that this node reaches.", reachable.count());
-    let change = node.change_progress().unwrap_or_default();
+    let change = node.topology.change_progress().unwrap_or_default();
     let help = "Vnodes that the running change of members has yet to move.";
     set.gauge("change_remaining_vnodes", help, change.vnodes.saturating_sub(change.vnodes_done));
     let help = "Estimated data that the running change has yet to send.";

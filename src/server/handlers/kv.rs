@@ -172,13 +172,8 @@ fn explain(
     out.bulk(b"confirmed");
     let request = session.request(spec, args, None);
     let (batch, replies) = (&mut session.batch, &session.replies);
-    let submitted = server.node.executor.router.probe_replicas(
-        batch,
-        &request,
-        held,
-        &out.bytes[mark..],
-        replies,
-    );
+    let submitted =
+        server.node.executor.probe_replicas(batch, &request, held, &out.bytes[mark..], replies);
     out.bytes.truncate(mark);
     session.track_pending(submitted, ExpectedReply::Read);
 }

@@ -88,7 +88,7 @@ async fn answer(
 ) -> Result<RespValue, String> {
     match (call.step, run.take().filter(|_| call.step != BackupStep::Start)) {
         (BackupStep::Start, _) => {
-            let started = BackupRun::start(node.clone(), call.tolerance).await?;
+            let started = BackupRun::start(node.backups.clone(), call.tolerance).await?;
             Ok(describe(node, run.insert(started)))
         }
         (BackupStep::Next, Some(mut running)) => {
@@ -110,7 +110,10 @@ fn describe(node: &Node, run: &BackupRun) -> RespValue {
         ("cluster", RespValue::bulk(node.cluster.topology().cluster().to_owned())),
         ("layout", RespValue::bulk(node.cluster.layout().name())),
         ("level", RespValue::bulk(node.configured_level().name())),
-        ("keyspaces", RespValue::array(node.keyspace_definitions().into_iter().map(words))),
+        (
+            "keyspaces",
+            RespValue::array(node.topology.keyspace_definitions().into_iter().map(words)),
+        ),
         ("keys", integer(run.keys)),
         ("warnings", RespValue::array(run.warnings.iter().cloned().map(RespValue::bulk))),
         ("libraries", run.libraries.clone().map_or(RespValue::Null, words)),

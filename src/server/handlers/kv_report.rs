@@ -59,7 +59,9 @@ pub(crate) fn install(server: &Arc<Server>) {
     let writer = Arc::new(ReportWriter { server: server.clone(), latest: Default::default() });
     server.node.executor.set_report_source(move |kind, key| {
         if kind == backup::REPORT_KIND {
-            return Box::pin(writer.server.node.clone().answer_backup_request(key.to_vec()));
+            return Box::pin(
+                writer.server.node.backups.clone().answer_backup_request(key.to_vec()),
+            );
         }
         if kind == kv_diagnose::REPORT_KIND {
             return Box::pin(kv_diagnose::write_report(writer.server.clone()));
@@ -147,7 +149,8 @@ fn stats(server: &Server) -> RespValue {
         .map(|(name, value)| (RespValue::bulk(name.to_owned()), RespValue::Double(value)));
     let (calls, latencies) = application_calls(node);
     let keys_in = |vnode: VnodeId| {
-        let databases = node.executor.router.engine_of(vnode).store().databases(vnode).into_iter();
+        let databases =
+            node.executor.router.locator.engine_of(vnode).store().databases(vnode).into_iter();
         let visible = databases.filter(|(database, _)| *database != Database::INTERNAL);
         let keys: usize = visible.map(|(_, keys)| keys.live).sum();
         (keys > 0).then(|| (RespValue::bulk(vnode.0.to_string()), integer(keys)))
@@ -227,9 +230,11 @@ fn hot_keys(server: &Server) -> RespValue {
 fn big_keys(server: &Server) -> RespValue {
     let (executor, me, mut largest) = (&server.node.executor, server.node.cluster.id(), Vec::new());
     let vnodes = (0..server.node.cluster.topology().vnodes()).map(VnodeId);
-    for vnode in vnodes.filter(|&vnode| executor.router.leader_or_coordinator(vnode) == Some(me)) {
-        let now = executor.router.read_time_of(vnode, clock::now());
-        executor.router.engine_of(vnode).store().collect_largest(
+    for vnode in
+        vnodes.filter(|&vnode| executor.router.locator.leader_or_coordinator(vnode) == Some(me))
+    {
+        let now = executor.router.locator.read_time_of(vnode, clock::now());
+        executor.router.locator.engine_of(vnode).store().collect_largest(
             vnode,
             now,
             LIST_LEN,

@@ -16,7 +16,7 @@ pub(crate) fn run(server: &Server, out: &mut Reply) {
             fields([("zone", RespValue::bulk(member.zone.clone()))]),
         )
     });
-    let change = node.change_progress().map_or(RespValue::Null, |change| {
+    let change = node.topology.change_progress().map_or(RespValue::Null, |change| {
         fields([
             ("rollback", integer(change.is_rollback)),
             ("vnodes", integer(change.vnodes)),

@@ -40,7 +40,7 @@ pub(crate) fn run(server: &Server, out: &mut Reply) {
             let why = waits_for.as_ref().filter(|_| status.is_me);
             let why = why.map_or(RespValue::Null, |why| RespValue::bulk(one_line(why)));
             fields.push((RespValue::bulk("waits-for"), why));
-            let remembers = server.node.repair.tombstone_backlog().filter(|_| status.is_me);
+            let remembers = server.node.repair.gc.tombstone_backlog().filter(|_| status.is_me);
             let remembers =
                 remembers.map_or(RespValue::Null, |what| RespValue::bulk(what.to_string()));
             fields.push((RespValue::bulk("remembers"), remembers));

@@ -141,7 +141,7 @@ impl ScriptCall {
         (digest, text, key_count): (Option<ScriptSha>, Bytes, usize),
     ) -> Result<ResolvedScript, Vec<u8>> {
         let user = session.login.restricted_user().map(|user| &user.name[..]);
-        if let Some(node) = user.and_then(|_| server.node.member_without_users()) {
+        if let Some(node) = user.and_then(|_| server.node.topology.member_without_users()) {
             let why = format!("{node} runs an older release or has not been reached yet");
             return Err(format!("TRYAGAIN a restricted user cannot run scripts while {why}").into());
         }

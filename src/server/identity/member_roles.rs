@@ -28,7 +28,7 @@ impl MemberRoles {
         let has_majority = 2 * members.iter().filter(|(_, is_up)| *is_up).count() > members.len();
         // The successor of a failed coordinator is named at once, and holds requests until it has
         // taken over.
-        let coordinator = node.executor.router.leader_or_coordinator(VnodeId(0));
+        let coordinator = node.executor.router.locator.leader_or_coordinator(VnodeId(0));
         let mut candidates = coordinator.into_iter().chain(cluster.preference_list(VnodeId(0)));
         let master = candidates.find(is_up).filter(|master| {
             topology.member(*master).is_some()

@@ -27,7 +27,7 @@ pub(crate) fn redirection(
     args: &[&[u8]],
 ) -> Option<String> {
     let slot = slot_of(args[spec.key_positions(args).ok()?.into_iter().next()?]);
-    let master = server.node.executor.router.remote_master(slot)?;
+    let master = server.node.executor.router.locator.remote_master(slot)?;
     let identity = ServerIdentity::of(server, client);
     if !identity.is_cluster_enabled() || identity.has_one_master || is_served_here(client, spec) {
         return None;

@@ -149,7 +149,7 @@ impl Session {
         self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
         self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
         self.wrote_linear = self.wrote_linear
-            || server.node.executor.router.is_linear(request)
+            || server.node.executor.router.locator.is_linear(request)
             || matches!(request.spec.run, ExecKind::FanOut(_))
                 && server.node.executor.groups.is_any();
     }
@@ -451,7 +451,7 @@ impl Session {
         }
         let cluster = &server.node.cluster;
         // A group's leader runs requests in the order of their arrival.
-        let is_linear = server.node.executor.router.is_linear(request);
+        let is_linear = server.node.executor.router.locator.is_linear(request);
         let asks_replicas = !is_linear
             && (cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1));
         // Of a command that is split by key, only some parts may have run.

@@ -152,15 +152,15 @@ impl<'b> LookAhead<'b> {
                 // A key and its stored name have the same slot.
                 let slot = slot_of(key);
                 targets[found] = match database {
-                    Database::FIRST => router.prefetch_target(key, slot),
-                    _ => router.prefetch_target(&database.stored(key), slot),
+                    Database::FIRST => router.locator.prefetch_target(key, slot),
+                    _ => router.locator.prefetch_target(&database.stored(key), slot),
                 };
                 (last, found) = (Some((key, slot)), found + 1);
             }
             request.slot = last.map(|(_, slot)| slot);
             writes |= spec.flags.has(Flag::Write);
         }
-        router.prefetch_targets(&targets[..found], writes);
+        router.locator.prefetch_targets(&targets[..found], writes);
         if let (Some((key, _)), 1, 2..) = (last, found, self.requests.len()) {
             self.prefetch_elements(router, &database.stored(key));
         }
@@ -184,7 +184,7 @@ impl<'b> LookAhead<'b> {
         };
         let elements: SmallVec<[_; LOOK_AHEAD]> = self.requests().map_while(element_of).collect();
         if elements.len() > 1 {
-            router.prefetch_elements(key, &elements);
+            router.locator.prefetch_elements(key, &elements);
         }
     }
 }

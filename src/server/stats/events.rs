@@ -60,7 +60,7 @@ impl ClusterView {
             members: members.collect(),
             leaders: leaders.collect(),
             coordinator: has_coordinator.then(coordinator).flatten(),
-            is_rebalancing: node.is_rebalancing(),
+            is_rebalancing: node.topology.is_rebalancing(),
         }
     }
 

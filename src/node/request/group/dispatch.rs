@@ -8,15 +8,14 @@ use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::held_output::{LeaderForward, WaitingRequest};
 use crate::common::reply_queue::ReplyBytes;
-use crate::common::{OwnedRequest, Request, RequestOutcome, keys_of, reply_error};
+use crate::common::{OwnedRequest, Request, RequestOutcome, reply_error};
 use crate::pubsub::monitor::RequestOrigin;
 use crate::request::forward::Forwarder;
 use crate::request::inflight::error_reply;
 use crate::request::router::Router;
 use crate::request::{Executor, run_detached};
 use kvorum_base::id::MemberIndex;
-use kvorum_base::id::{NodeId, VnodeId};
-use kvorum_command::spec::ExecKind;
+use kvorum_base::id::NodeId;
 use kvorum_coordinator::blocked_queue::{UnblockReason, WaiterId};
 use kvorum_linear::replica::GroupRoute;
 use kvorum_peer::message::FwdStatus;
@@ -35,55 +34,7 @@ const STALLED: &str = "CLUSTERDOWN this keyspace's replicas have elected no lead
 const NOT_SERVING: &str =
     "TRYAGAIN this keyspace's leader is unreachable or overloaded, nothing was done";
 
-/// Why no one group can run a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum GroupConflict {
-    /// Its keys are in several keyspaces.
-    Keyspaces,
-    /// They are in several shards of one.
-    Shards,
-}
-
 impl Router {
-    /// The group whose keys a request names.
-    pub(crate) fn group_for(
-        &self,
-        request: &Request<'_>,
-    ) -> Result<Option<Arc<LinearGroup>>, GroupConflict> {
-        let mut vnodes = match request.spec.run {
-            ExecKind::Slot(_) | ExecKind::PerKey { .. } | ExecKind::Atomic(_) => keys_of(request)
-                .map(|key| match request.slot {
-                    Some(slot) if std::ptr::eq(key, request.args[1]) => {
-                        self.cluster.vnode_at(key, slot)
-                    }
-                    _ => self.cluster.vnode_of(key),
-                }),
-            _ => return Ok(None),
-        };
-        // A transaction without keys may touch undeclared ones.
-        let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
-        let Some(first) = vnodes.next().or(is_txn.then_some(VnodeId(0))) else { return Ok(None) };
-        let group = self.groups.of_vnode(first);
-        let is_apart = |vnode: VnodeId| match &group {
-            Some(group) => !group.spec.vnodes.contains(&vnode.0),
-            None => self.groups.contains(vnode),
-        };
-        let mut apart = vnodes.filter(|&vnode| is_apart(vnode)).peekable();
-        if apart.peek().is_none() {
-            return Ok(group);
-        }
-        let placement = self.cluster.key_placement();
-        match apart.all(|it| placement.ring_at(it) == placement.ring_at(first)) {
-            true => Err(GroupConflict::Shards),
-            false => Err(GroupConflict::Keyspaces),
-        }
-    }
-
-    /// Whether a request names a key of level `linear`.
-    pub fn is_linear(&self, request: &Request<'_>) -> bool {
-        self.groups.is_any() && !matches!(self.group_for(request), Ok(None))
-    }
-
     /// Runs a request for the keys of a group, or a command over all of them.
     pub(in crate::request) fn execute_in_group(
         &self,
@@ -239,12 +190,6 @@ impl Router {
             }
         }
     }
-
-    /// Drops the requests that are blocked here for clients of `peer`, whose link has closed.
-    pub(crate) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
-        self.local.blocked.drop_blocked_of_peer(peer);
-        self.groups.all().iter().for_each(|group| group.blocked.drop_blocked_of_peer(peer));
-    }
 }
 
 impl Executor {
@@ -283,6 +228,12 @@ impl Executor {
                 return group.queue.put_back(waiting);
             }
         }
+    }
+
+    /// Drops the requests that are blocked here for clients of `peer`, whose link has closed.
+    pub(crate) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
+        self.local.blocked.drop_blocked_of_peer(peer);
+        self.groups.all().iter().for_each(|group| group.blocked.drop_blocked_of_peer(peer));
     }
 }
 

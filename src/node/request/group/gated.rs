@@ -75,6 +75,29 @@ impl Executor {
         };
         Executor::around(local, &self.replication, &self.metrics, self.grace_periods.clone())
     }
+
+    /// Sends a batch's held output, or errors in its place.
+    pub(crate) fn release_held(&self, batch: &mut Batch, output: HeldOutput, outcome: Outcome) {
+        if outcome == Outcome::Confirmed {
+            batch.events.messages.extend(output.events);
+        }
+        // An invalidation says nothing about the data.
+        batch.events.changed.extend(output.invalidations);
+        for HeldReply { reply_to, status, reply, is_write } in output.replies {
+            let (status, reply) = match outcome {
+                Outcome::Confirmed => (status, reply),
+                Outcome::Unknown if is_write => {
+                    self.metrics.uncertain.add(reply_to.request_count());
+                    (FwdStatus::Uncertain, error_reply(UNCONFIRMED))
+                }
+                Outcome::Unknown | Outcome::NoEffect => {
+                    self.metrics.tryagain.add(reply_to.request_count());
+                    (FwdStatus::NotRun, error_reply(LEADER_CHANGED))
+                }
+            };
+            batch.complete(reply_to, status, reply);
+        }
+    }
 }
 
 impl LocalExecutor {
@@ -218,29 +241,6 @@ impl Router {
                 RequestOutcome::Replied(FwdStatus::Ok)
             }
             _ => self.execute(batch, request, out, take),
-        }
-    }
-
-    /// Sends a batch's held output, or errors in its place.
-    pub(crate) fn release_held(&self, batch: &mut Batch, output: HeldOutput, outcome: Outcome) {
-        if outcome == Outcome::Confirmed {
-            batch.events.messages.extend(output.events);
-        }
-        // An invalidation says nothing about the data.
-        batch.events.changed.extend(output.invalidations);
-        for HeldReply { reply_to, status, reply, is_write } in output.replies {
-            let (status, reply) = match outcome {
-                Outcome::Confirmed => (status, reply),
-                Outcome::Unknown if is_write => {
-                    self.coordinator.metrics.uncertain.add(reply_to.request_count());
-                    (FwdStatus::Uncertain, error_reply(UNCONFIRMED))
-                }
-                Outcome::Unknown | Outcome::NoEffect => {
-                    self.coordinator.metrics.tryagain.add(reply_to.request_count());
-                    (FwdStatus::NotRun, error_reply(LEADER_CHANGED))
-                }
-            };
-            batch.complete(reply_to, status, reply);
         }
     }
 

@@ -14,7 +14,6 @@
 pub(super) mod dispatch;
 pub(super) mod gated;
 mod instant;
-mod placement;
 pub(super) mod slot_locks;
 
 use std::sync::Arc;

@@ -88,7 +88,8 @@ impl Router {
             self.coordinator.operations.0.lock().insert(OperationSlot::Precheck(precheck));
         let id = slab_key.number() | CHECK_DIGEST_READ;
         for keys in keys.chunks(PREFETCH_COUNT) {
-            for (&key, slot) in keys.iter().zip(self.prefetch(keys.iter().copied(), false)) {
+            for (&key, slot) in keys.iter().zip(self.locator.prefetch(keys.iter().copied(), false))
+            {
                 let vnode = self.cluster.vnode_at(key, slot);
                 let seen = self.engine.store.read(vnode, batch.now, |keys| keys.read_summary(key));
                 // Earlier writes, and the WAL commit that they wait for, must go first.

@@ -12,7 +12,7 @@ use crate::common::clock;
 use crate::common::hit_stats::{CountingViews, HitStats};
 use crate::common::scatter_gather::{bulk, integer};
 use crate::request::invoke::Invocation;
-use crate::request::router::Router;
+use crate::request::local::LocalExecutor;
 use kvorum_command::txn::copy::{EncodedCopies, KeyCopies};
 use kvorum_command::txn::specs;
 use kvorum_linear::txn::message::{PartHeader, PartOp};
@@ -50,7 +50,7 @@ pub(super) enum Gathered {
     Reply(Vec<u8>, Vec<Vec<u8>>),
 }
 
-impl Router {
+impl LocalExecutor {
     /// The limit, which is lower under a small `maxmemory`.
     pub(super) fn gather_size_max(&self) -> usize {
         self.engine.script_memory_limit(GATHER_SIZE_MAX)
@@ -72,7 +72,7 @@ impl ShardClient {
         step: &GatheredStep,
         holder: Option<&PartHeader>,
     ) -> Result<Gathered, ErrorLine> {
-        let (limit, count) = (self.node.router.gather_size_max(), step.sources.len());
+        let (limit, count) = (self.node.router.local.gather_size_max(), step.sources.len());
         let small = (limit / 16 / count).min(SMALL_SIZE_MAX);
         let mut replies =
             self.fetch(step.sources.iter().map(|it| (it, small)).collect(), holder).await?;
@@ -93,7 +93,7 @@ impl ShardClient {
         };
         let Some(copies) = step.sources.iter().zip(replies).map(copy).collect() else {
             return Ok(Gathered::Reply(
-                error_line(&self.node.router.too_large_error()),
+                error_line(&self.node.router.local.too_large_error()),
                 Vec::new(),
             ));
         };

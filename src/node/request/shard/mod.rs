@@ -117,8 +117,8 @@ impl Router {
         let Some(plan) = self.plan_txn(request.spec, request.args) else {
             return reply_error(out, CROSSSLOT);
         };
-        if !plan.is_read_only && request.size() > self.gather_size_max() {
-            return reply_error(out, self.too_large_error());
+        if !plan.is_read_only && request.size() > self.local.gather_size_max() {
+            return reply_error(out, self.local.too_large_error());
         }
         self.start(batch, request, ShardMethod::Atomic(Arc::new(plan)), out, reply_to)
     }

@@ -346,7 +346,7 @@ impl Router {
     /// between its commands, and the first may take seconds.
     fn await_running_scripts(&self) {
         for vnode in self.cluster.vnodes() {
-            if self.engine_of(vnode).store.is_busy(vnode) {
+            if self.locator.engine_of(vnode).store.is_busy(vnode) {
                 return;
             }
         }
