@@ -89,7 +89,7 @@ use common::batch::{Batch, ReplyTo, take_once};
 use common::options::Options;
 use common::reply_queue::ReplyQueue;
 use common::watched_keys::WatchedKeys;
-use common::{Request, RequestOutcome, Submitted};
+use common::{Request, RequestOutcome};
 use data_limits::DataLimiter;
 use engine::Engine;
 use engine::data_loss::DataLoss;
@@ -396,7 +396,7 @@ impl Node {
         request: &Request<'_>,
         out: &mut Reply,
         replies: &Arc<ReplyQueue>,
-    ) -> Submitted {
+    ) -> RequestOutcome {
         let place = || ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
         let outcome = match request.spec.run {
             ExecKind::Admin(AdminCommand::Cluster | AdminCommand::Join) => {
@@ -415,7 +415,7 @@ impl Node {
             self.executor.local.report_slow(batch, &RequestOrigin::Session(replies.clone()));
         }
         self.executor.router.serve_blocked_clients(batch);
-        outcome.into()
+        outcome
     }
 
     /// Runs a WATCH request; the current state of the keys is recorded in `watched`.
@@ -427,7 +427,7 @@ impl Node {
         replies: &Arc<ReplyQueue>,
         watched: &Arc<WatchedKeys>,
         from: usize,
-    ) -> Submitted {
+    ) -> RequestOutcome {
         let (mark, replies) = (out.bytes.len(), replies.clone());
         let reply_to = || {
             let position = replies.reserve();
@@ -440,7 +440,7 @@ impl Node {
             out.bytes.truncate(mark);
             out.bytes.extend_from_slice(&reply);
         }
-        outcome.into()
+        outcome
     }
 
     /// Counters of this node.

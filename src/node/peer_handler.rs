@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use crate::access::script_denial::ScriptDenial;
 use crate::pubsub::monitor::SCRIPT_DENIAL;
+use crate::request::permit::Permits;
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{Boot, MemberIndex, NodeId, VnodeId};
 use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
@@ -58,6 +59,8 @@ pub(super) struct NodePeerHandler {
 #[derive(Debug)]
 struct LinkReader {
     batch: Batch,
+    /// Of the requests that the peer has forwarded in this prefetch window.
+    permits: Permits,
     scanner: RequestScanner,
     reply: Reply,
     /// Whether this link's handshake announced that this node is not quorum-eligible.
@@ -151,6 +154,7 @@ impl PeerHandler for NodePeerHandler {
         }
         *self.readers[usize::from(index)].lock() = Some(LinkReader {
             batch: node.executor.batch(),
+            permits: Permits::default(),
             scanner: RequestScanner::new(),
             reply: Reply::default(),
             announced_lossy: announced.is_lossy,
@@ -264,6 +268,7 @@ impl PeerHandler for NodePeerHandler {
             if ahead.is_empty() {
                 break;
             }
+            reader.permits = Permits::default();
             node.prefetch(ahead.iter().map(|(message, _)| message));
             for (message, number) in &ahead {
                 if reader.batch.is_full() {
@@ -628,6 +633,7 @@ impl Node {
         self.executor.on_forward(
             &mut reader.batch,
             forward,
+            &mut reader.permits,
             scanner,
             reply,
             &|batch, request, what, vnodes, out, reply_to| match what {

@@ -330,19 +330,10 @@ pub struct Batch {
     pub(crate) event_peers: SmallVec<[MemberIndex; 4]>,
     /// SLOWLOG entries of the current request.
     pub(crate) slow: Vec<SlowCommand>,
-    /// Whether the current request runs later or elsewhere, and is timed there.
-    pub(crate) is_deferred: bool,
-    /// Set when the write being submitted has run on this node, so that only its reply is left.
-    pub has_run: bool,
     /// Bytes of the cold values that it has loaded, and of the large records that it has made.
     pub(crate) added_size: usize,
     /// Whether the client's fan-out reads leave out the vnodes that another node coordinates.
     pub scans_own_slots: bool,
-    /// Set when the request being submitted runs in several steps, which no link keeps in order
-    /// with the connection's other requests.
-    pub is_barrier: bool,
-    /// Whether the current request has waited for locked slots, and is next.
-    pub(crate) has_lock_turn: bool,
     /// Whether a request of several keys loads cold values under its locks. Otherwise values that do
     /// not fit in memory together might be spilled again before every attempt.
     pub(crate) loads_under_locks: bool,
@@ -394,12 +385,8 @@ impl Batch {
             publishers: Vec::new(),
             event_peers: SmallVec::new(),
             slow: Vec::new(),
-            is_deferred: false,
-            has_run: false,
             added_size: 0,
             scans_own_slots: false,
-            is_barrier: false,
-            has_lock_turn: false,
             loads_under_locks: false,
             commit: CommitPoint::default(),
             held: Vec::new(),
@@ -416,11 +403,6 @@ impl Batch {
     /// The wall-clock time of this batch.
     pub fn now(&self) -> UnixMs {
         self.now
-    }
-
-    /// Returns and clears whether the last request is timed later or elsewhere.
-    pub fn take_deferred(&mut self) -> bool {
-        std::mem::take(&mut self.is_deferred)
     }
 
     pub(crate) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {

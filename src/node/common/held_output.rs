@@ -21,6 +21,7 @@ use kvorum_raft::log::{LogIndex, Term};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;
 
+use super::DeferredRequest;
 use super::OwnedRequest;
 use super::batch::ReplyTo;
 use super::keyspace_events::Invalidation;
@@ -176,18 +177,10 @@ impl HeldOutput {
     }
 }
 
-/// A request that waits until its group has a leader that serves.
-#[derive(Debug)]
-pub(crate) struct WaitingRequest {
-    pub(crate) request: OwnedRequest,
-    pub(crate) reply_to: ReplyTo,
-    pub(crate) routing_deadline: MonotonicMs,
-}
-
 /// A group's waiting requests, in order. While there are any, new ones queue behind them.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingQueue {
-    requests: Mutex<VecDeque<WaitingRequest>>,
+    requests: Mutex<VecDeque<DeferredRequest>>,
     /// Stays set until the requests that were taken have been dispatched.
     is_active: AtomicBool,
     /// Wakes the task that dispatches them.
@@ -199,7 +192,7 @@ impl WaitingQueue {
         self.is_active.load(Ordering::Acquire)
     }
 
-    pub(crate) fn push(&self, request: WaitingRequest) {
+    pub(crate) fn push(&self, request: DeferredRequest) {
         let mut requests = self.requests.lock();
         requests.push_back(request);
         if !self.is_active.swap(true, Ordering::AcqRel) {
@@ -208,14 +201,14 @@ impl WaitingQueue {
     }
 
     /// Takes all requests. If there are none, the queue is no longer active.
-    pub(crate) fn take(&self) -> VecDeque<WaitingRequest> {
+    pub(crate) fn take(&self) -> VecDeque<DeferredRequest> {
         let mut requests = self.requests.lock();
         self.is_active.store(!requests.is_empty(), Ordering::Release);
         std::mem::take(&mut requests)
     }
 
     /// Returns requests that must wait longer to the front.
-    pub(crate) fn put_back(&self, mut earlier: VecDeque<WaitingRequest>) {
+    pub(crate) fn put_back(&self, mut earlier: VecDeque<DeferredRequest>) {
         let mut requests = self.requests.lock();
         self.is_active.fetch_or(!earlier.is_empty(), Ordering::AcqRel);
         earlier.append(&mut requests);
@@ -228,5 +221,5 @@ impl WaitingQueue {
 pub(crate) struct LeaderForward {
     pub(crate) queue: Arc<WaitingQueue>,
     /// A read, which may run again at the next leader. A write is never sent twice.
-    pub(crate) read: Option<Box<OwnedRequest>>,
+    pub(crate) read: Option<Arc<OwnedRequest>>,
 }

@@ -23,9 +23,12 @@ pub mod script_cache;
 pub(super) mod slab;
 pub mod watched_keys;
 
+use std::sync::Arc;
+
 use smallvec::SmallVec;
 
 use kvorum_base::id::{Slot, VnodeId};
+use kvorum_base::time::MonotonicMs;
 use kvorum_base::unlikely;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::keyspec::KeyPositions;
@@ -127,6 +130,14 @@ impl OwnedRequest {
     }
 }
 
+/// A request that waits before it is routed or run.
+#[derive(Debug)]
+pub(crate) struct DeferredRequest {
+    pub(crate) request: Arc<OwnedRequest>,
+    pub(crate) reply_to: batch::ReplyTo,
+    pub(crate) routing_deadline: MonotonicMs,
+}
+
 /// The result of submitting a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Submitted {
@@ -136,18 +147,46 @@ pub enum Submitted {
     Pending,
 }
 
-/// The result of executing a request: a reply was written, with this status, or follows later.
+/// The result of executing a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum RequestOutcome {
+pub enum RequestOutcome {
+    /// A reply was written, with this status.
     Replied(FwdStatus),
-    Pending,
+    /// The reply follows later.
+    Pending(Progress),
+}
+
+/// How far a request has come whose reply follows later.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Progress {
+    /// All of it has run on this node, so that only its reply is left.
+    pub has_run: bool,
+    /// It runs later or elsewhere, and is timed there.
+    pub is_deferred: bool,
+    /// It runs in several steps, which no link keeps in order with its connection's other requests.
+    pub is_barrier: bool,
+}
+
+impl Progress {
+    pub(super) const BEGUN: Progress =
+        Progress { has_run: false, is_deferred: false, is_barrier: false };
+    pub(super) const RAN: Progress = Progress { has_run: true, ..Progress::BEGUN };
+
+    /// Of a request that is put aside or sent on. A part of one is timed with the whole.
+    pub(super) fn deferred(reply_to: &batch::ReplyTo) -> Progress {
+        Progress { is_deferred: reply_to.is_whole_request(), ..Progress::BEGUN }
+    }
+}
+
+impl RequestOutcome {
+    pub(super) const PENDING: RequestOutcome = RequestOutcome::Pending(Progress::BEGUN);
 }
 
 impl From<RequestOutcome> for Submitted {
     fn from(outcome: RequestOutcome) -> Submitted {
         match outcome {
             RequestOutcome::Replied(_) => Submitted::Replied,
-            RequestOutcome::Pending => Submitted::Pending,
+            RequestOutcome::Pending(_) => Submitted::Pending,
         }
     }
 }

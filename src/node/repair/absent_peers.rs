@@ -202,7 +202,7 @@ impl RepairService {
                 .forwarder
                 .forward_vnode_part(batch, request, peer, &[], &mut || of(index));
         }
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// Parses the member named by KV.GIVEUP, and checks that it is unreachable. Also returns the

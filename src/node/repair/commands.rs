@@ -266,7 +266,7 @@ impl RepairService {
                 batch.complete(of(index), status, ReplyBytes::from_slice(&part.bytes));
             }
         }
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// The number of overdue tombstones, their age in milliseconds, and the nodes that they wait
@@ -295,7 +295,7 @@ impl RepairService {
             Ok((RepairRequest::Divergence, _)) => {
                 match self.start_divergence_check(batch, vnodes, reply_to) {
                     Some(numbers) => numbers,
-                    None => return RequestOutcome::Pending,
+                    None => return RequestOutcome::PENDING,
                 }
             }
             Err(why) => return reply_error(out, why),

@@ -4,7 +4,10 @@
 //! Invariant: no request runs on its coordinator without [`QuorumCoordinator::admit`], its own or
 //! that of a [permit](super::permit) that covers it.
 
+use super::run_detached;
 use crate::cluster::active_contracts::has_unnamed_keys;
+use crate::common::OwnedRequest;
+use crate::common::batch::{Batch, ReplyTo};
 use crate::common::{Request, RequestOutcome, reply_error};
 use crate::engine::WriteError;
 use kvorum_base::id::VnodeId;
@@ -263,4 +266,12 @@ pub(super) fn reply_refused(out: &mut Reply, spec: &Spec, error: &str) -> Reques
         }
         _ => reply_error(out, error),
     }
+}
+
+/// Answers a request with the BUSY `error`.
+#[cold]
+pub(super) fn refuse(batch: &mut Batch, request: &OwnedRequest, reply_to: ReplyTo, error: &str) {
+    run_detached(batch, request.protocol, reply_to, |_, out, _| {
+        reply_refused(out, request.spec, error)
+    });
 }

@@ -140,9 +140,9 @@ impl Router {
             let runs =
                 &mut || ReplyTo::Blocked { blocked: self.local.blocked.clone(), id: enter(true).0 };
             match self.coordinate_now(batch, task, out, runs) {
-                RequestOutcome::Pending => {
+                pending @ RequestOutcome::Pending(_) => {
                     self.local.blocked.release_served(batch);
-                    return RequestOutcome::Pending;
+                    return pending;
                 }
                 RequestOutcome::Replied(FwdStatus::Ok) if is_null_reply(&out.bytes[mark..]) => {}
                 replied => return replied,
@@ -151,11 +151,11 @@ impl Router {
         out.bytes.truncate(mark);
         if let (_, Some((reply_to, reply))) = enter(false) {
             batch.complete(reply_to, FwdStatus::Ok, reply);
-            return RequestOutcome::Pending;
+            return RequestOutcome::PENDING;
         }
         // A key may have changed between the read and the enqueue.
         batch.ready_keys.extend(keys.iter().map(|key| key.to_vec()));
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
@@ -187,9 +187,7 @@ impl Router {
                 continue;
             }
             // Those are other clients' requests.
-            let has_run = batch.has_run;
             with_caller(batch, None, |batch| self.serve_key(batch, &key));
-            batch.has_run = has_run;
         }
     }
 
@@ -256,7 +254,7 @@ impl Router {
                 })
             });
             match outcome {
-                RequestOutcome::Pending => _ = self.local.blocked.release_served(batch),
+                RequestOutcome::Pending(_) => _ = self.local.blocked.release_served(batch),
                 RequestOutcome::Replied(status) => {
                     let reply = ReplyBytes::from_slice(&out.bytes);
                     match self.local.blocked.on_attempt_done(id, status, reply) {

@@ -122,7 +122,7 @@ impl Router {
                 batch.complete(reply_to(), status, ReplyBytes::from_slice(&part.bytes));
             }
         }
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// Runs the part of this node, which serves `vnodes`.
@@ -291,7 +291,7 @@ impl QuorumCoordinator {
             let ok: ReplyBytes = SmallVec::from_slice(b"+OK\r\n");
             self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
         }
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// Whether `vnode` has no key of `database` and no tombstone, which may be of a delete that the

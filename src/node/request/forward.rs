@@ -13,7 +13,9 @@ use std::sync::atomic::Ordering;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
+use super::permit::Permits;
 use crate::cluster::Cluster;
+use crate::common::Progress;
 use crate::common::batch::{Batch, REPLY_TOO_LONG, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::forwarded_request::{ForwardedRequest, RemoteBlock};
@@ -249,14 +251,14 @@ impl Forwarder {
     ) -> RequestOutcome {
         let writes = request.writes() && !is_read_only_txn(request);
         let remote_block = RemoteBlock::of(request);
-        batch.is_deferred |= reply_to.is_whole_request() && self.local.pubsub.is_peer_active(peer);
+        let is_deferred = reply_to.is_whole_request() && self.local.pubsub.is_peer_active(peer);
         if let Some(origin) = reply_to.peer().filter(|_| is_script(request)) {
             self.local.pubsub.lose_script_reads(batch, origin);
         }
         encode_request(request.args, &mut batch.records.bytes);
         if batch.records.bytes.len() > FORWARD_SIZE_MAX {
             batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LONG_REPLY));
-            return RequestOutcome::Pending;
+            return RequestOutcome::PENDING;
         }
         let size = batch.records.bytes.len();
         let routing_deadline = self.local.routing_deadline(batch, size);
@@ -264,7 +266,7 @@ impl Forwarder {
         if left_ms == 0 {
             self.metrics.tryagain.bump();
             batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LATE_REPLY));
-            return RequestOutcome::Pending;
+            return RequestOutcome::PENDING;
         }
         // A blocking command has no deadline: the coordinator is notified when it ends.
         let deadline_ms = if remote_block.is_some() { 0 } else { left_ms };
@@ -285,7 +287,7 @@ impl Forwarder {
                 drop(forwards);
                 self.metrics.clusterdown.bump();
                 batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(LEAVING_REPLY));
-                return RequestOutcome::Pending;
+                return RequestOutcome::PENDING;
             }
             let waiter = remote_block.is_some().then(|| reply_to.client()).flatten();
             let id = forwards.insert(ForwardedRequest {
@@ -319,7 +321,7 @@ impl Forwarder {
         batch.outgoing.to(peer).send(&message);
         batch.records.free_if_large();
         self.metrics.forwarded.bump();
-        RequestOutcome::Pending
+        RequestOutcome::Pending(Progress { is_deferred, ..Progress::BEGUN })
     }
 
     /// Forwards the part of a fan-out request that covers `vnodes`.
@@ -366,6 +368,7 @@ impl Executor {
         &self,
         batch: &mut Batch,
         forward: &IncomingForward<'_>,
+        permits: &mut Permits,
         scanner: &mut RequestScanner,
         reply: &mut Reply,
         run_admin: AdminHandler<'_>,
@@ -378,7 +381,7 @@ impl Executor {
         let deadline = self.local.deadline_after_hop(batch, deadline_ms);
         let outcome = with_decoded(scanner, request, options, reply, |request, out| {
             batch.with_routing_deadline(deadline, |batch| {
-                self.dispatch_forward(batch, forward, request, out, run_admin)
+                self.dispatch_forward(batch, permits, forward, request, out, run_admin)
             })
         });
         batch.events.forwarded = None;
@@ -392,6 +395,7 @@ impl Executor {
     fn dispatch_forward(
         &self,
         batch: &mut Batch,
+        permits: &mut Permits,
         forward: &IncomingForward<'_>,
         request: &Request<'_>,
         out: &mut Reply,
@@ -432,11 +436,11 @@ impl Executor {
             }
             ExecKind::Peer(PeerQuery::Report) => {
                 self.answer_report_query(request.args, forward.reply_to());
-                return RequestOutcome::Pending;
+                return RequestOutcome::PENDING;
             }
             ExecKind::Peer(PeerQuery::Durability) => {
                 self.answer_durability_query(request.args, forward.reply_to());
-                return RequestOutcome::Pending;
+                return RequestOutcome::PENDING;
             }
             _ => {
                 return reply_error(out, "ERR a peer forwarded a command that cannot be forwarded");
@@ -449,6 +453,7 @@ impl Executor {
         self.local.run_timed(batch, Some(&origin), request, |batch| {
             self.router.execute_for_peer(
                 batch,
+                permits,
                 VnodeRequest { request, vnode },
                 mode,
                 out,

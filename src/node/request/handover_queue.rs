@@ -17,15 +17,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{mem, ptr};
 
+use super::permit::Permits;
 use crate::cluster::Cluster;
 use crate::cluster::handover::StatusMessage;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::common::{OwnedRequest, RequestOutcome, VnodeRequest};
-use crate::pubsub::monitor::RequestOrigin;
+use crate::common::{DeferredRequest, Progress};
+use crate::common::{RequestOutcome, VnodeRequest};
+use crate::replication::backpressure::LARGE;
 use kvorum_base::id::{MemberIndex, VnodeId};
-use kvorum_base::time::MonotonicMs;
 use kvorum_base::unlikely;
 use kvorum_coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
 use kvorum_coordinator::blocked_queue::UnblockReason;
@@ -35,10 +36,9 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::spawn;
 use kvorum_runtime::time::{Instant, sleep};
 
+use super::Executor;
 use super::blocking::reply_unblocked;
 use super::router::Router;
-use super::slowlog::with_caller;
-use super::{Executor, run_detached};
 
 /// Interval between checks whether earlier work has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -50,11 +50,9 @@ const QUIET_PERIOD: Duration = Duration::from_millis(20);
 /// A request that waits until its coordinator is known.
 #[derive(Debug)]
 struct QueuedRequest {
-    request: OwnedRequest,
+    deferred: DeferredRequest,
     vnode: VnodeId,
     mode: ForwardMode,
-    reply_to: ReplyTo,
-    deadline: MonotonicMs,
 }
 
 /// The requests that wait for a coordinator handover.
@@ -84,12 +82,17 @@ impl HandoverQueue {
     pub(super) fn unblock_queued(&self, batch: &mut Batch, of: &ReplyQueue, ending: UnblockReason) {
         let mut queued = self.queue.lock();
         let is_it = |queued: &QueuedRequest| {
-            queued.request.with(|request| request.can_block())
-                && queued.reply_to.client().is_some_and(|replies| ptr::eq(&*replies, of))
+            queued.deferred.request.with(|request| request.can_block())
+                && queued.deferred.reply_to.client().is_some_and(|replies| ptr::eq(&*replies, of))
         };
         // If it is in transit, it sees the ending at its next stop.
         if let Some(queued) = queued.iter().position(is_it).and_then(|index| queued.remove(index)) {
-            reply_unblocked(batch, queued.reply_to, queued.request.protocol, ending);
+            reply_unblocked(
+                batch,
+                queued.deferred.reply_to,
+                queued.deferred.request.protocol,
+                ending,
+            );
         }
     }
 
@@ -126,13 +129,12 @@ impl Router {
         task: VnodeRequest<'_, '_>,
         mode: ForwardMode,
         reply_to: ReplyTo,
-    ) -> Result<(), ReplyTo> {
+    ) -> Result<RequestOutcome, ReplyTo> {
         let mut queued = self.handover.queue.lock();
         if !self.is_queueing() {
             return Err(reply_to);
         }
-        self.push_queued(&mut queued, batch, task, mode, reply_to);
-        Ok(())
+        Ok(self.push_queued(&mut queued, batch, task, mode, reply_to))
     }
 
     fn push_queued(
@@ -142,19 +144,21 @@ impl Router {
         task: VnodeRequest<'_, '_>,
         mode: ForwardMode,
         reply_to: ReplyTo,
-    ) {
+    ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         if request.can_block()
             && let Some(replies) = reply_to.client()
             && let Some(ending) = replies.block_at(BlockedAt::Queued)
         {
-            return reply_unblocked(batch, reply_to, request.protocol, ending);
+            reply_unblocked(batch, reply_to, request.protocol, ending);
+            return RequestOutcome::PENDING;
         }
         // It holds up only the vnode of its first key, so its session holds up the others.
-        batch.is_barrier |= request.is_multi_key() && reply_to.peer().is_none();
-        let deadline = self.local.routing_deadline(batch, request.size());
-        let request = OwnedRequest::of(request);
-        queued.push_back(QueuedRequest { request, vnode, mode, reply_to, deadline });
+        let is_barrier = request.is_multi_key() && reply_to.peer().is_none();
+        let progress = Progress { is_barrier, ..Progress::deferred(&reply_to) };
+        let deferred = DeferredRequest::new(&self.local, batch, request, reply_to);
+        queued.push_back(QueuedRequest { deferred, vnode, mode });
+        RequestOutcome::Pending(progress)
     }
 
     /// Queues a request until its coordinator is reachable or has been replaced.
@@ -168,16 +172,15 @@ impl Router {
         let mut queued = self.handover.queue.lock();
         self.handover.waiting_vnodes.lock().insert(task.vnode);
         self.handover.has_waiting_vnodes.store(true, Ordering::Release);
-        self.push_queued(&mut queued, batch, task, mode, reply_to);
-        RequestOutcome::Pending
+        self.push_queued(&mut queued, batch, task, mode, reply_to)
     }
 
     /// Where a queued request would go now.
     fn route_queued(&self, queued: &QueuedRequest) -> RouteDecision {
-        queued.request.with(|request| {
+        queued.deferred.request.with(|request| {
             let (admission, traits) =
                 (self.cluster.admission_for(request), self.cluster.routing_traits(request));
-            match queued.reply_to.peer() {
+            match queued.deferred.reply_to.peer() {
                 Some(_) => {
                     admission.route_peer_request(queued.vnode, &traits, forward_reason(queued.mode))
                 }
@@ -194,7 +197,7 @@ impl Router {
                 let mut queued = self.handover.queue.lock();
                 let all = mem::take(&mut *queued).into_iter();
                 let keeps = |queued: &QueuedRequest| {
-                    queued.deadline > batch.monotonic
+                    queued.deferred.routing_deadline > batch.monotonic
                         && self.route_queued(queued)
                             == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
                 };
@@ -223,7 +226,7 @@ impl Router {
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         match self.try_queue(batch, task, mode, reply_to) {
-            Ok(()) => RequestOutcome::Pending,
+            Ok(queued) => queued,
             Err(reply_to) => {
                 let vnode = Some(task.vnode);
                 self.forwarder.forward(batch, task.request, vnode, to, mode, reply_to)
@@ -235,6 +238,7 @@ impl Router {
     pub(crate) fn execute_for_peer(
         &self,
         batch: &mut Batch,
+        permits: &mut Permits,
         task: VnodeRequest<'_, '_>,
         mode: ForwardMode,
         out: &mut Reply,
@@ -252,7 +256,7 @@ impl Router {
         let may_wait = is_behind_queue || self.cluster.is_on_standby() || self.cluster.is_leaving();
         if may_wait && !is_blocking && !mode.is_fallback {
             return match self.try_queue(batch, task, mode, reply_to) {
-                Ok(()) => RequestOutcome::Pending,
+                Ok(queued) => queued,
                 Err(reply_to) if self.handover.must_queue(task) => {
                     self.queue_for_coordinator(batch, task, mode, reply_to)
                 }
@@ -261,7 +265,15 @@ impl Router {
                 }
             };
         }
-        self.serve_peer(batch, task, mode, out, &mut take_once(|| reply_to))
+        let (request, routes, take) =
+            (task.request, &self.cluster.routes, &mut take_once(|| reply_to));
+        // The reply to a read may be long, and have to wait until the link has drained.
+        let can_run = request.spec.has_one_key(request.args)
+            && !mode.is_fallback
+            && routes.reachability(routes.me()).is_quorum_eligible()
+            && (request.writes() || !self.replication.must_defer_reply(batch.origin, LARGE));
+        let ran = can_run.then(|| permits.try_run(self, batch, request, out, take)).flatten();
+        ran.unwrap_or_else(|| self.serve_peer(batch, task, mode, out, take))
     }
 
     pub(super) fn serve_peer(
@@ -322,15 +334,16 @@ impl Router {
         let late: VecDeque<QueuedRequest> = {
             let mut queued = self.handover.queue.lock();
             let all = mem::take(&mut *queued).into_iter();
-            let (late, still) = all.partition(|queued| queued.deadline <= batch.monotonic);
+            let (late, still) =
+                all.partition(|queued| queued.deferred.routing_deadline <= batch.monotonic);
             *queued = still;
             late
         };
         for queued in late {
-            let mut reply = Reply::new(queued.request.protocol);
+            let mut reply = Reply::new(queued.deferred.request.protocol);
             self.coordinator.reject(&mut reply, AdmissionError::CoordinatorChanging);
             let reply = ReplyBytes::from_slice(&reply.bytes);
-            batch.complete(queued.reply_to, FwdStatus::NotRun, reply);
+            batch.complete(queued.deferred.reply_to, FwdStatus::NotRun, reply);
         }
     }
 
@@ -376,32 +389,25 @@ impl Router {
     }
 
     fn run_queued(&self, batch: &mut Batch, queued: QueuedRequest) {
-        let (caller, vnode, mode) =
-            (RequestOrigin::of(&queued.reply_to), queued.vnode, queued.mode);
         let decision = self.route_queued(&queued);
-        (batch.origin, batch.routing_deadline) = (queued.reply_to.peer(), Some(queued.deadline));
-        run_detached(batch, queued.request.protocol, queued.reply_to, |batch, out, take| {
-            queued.request.with(|request| {
-                let task = VnodeRequest { request, vnode };
-                with_caller(batch, caller.as_ref(), |batch| match decision {
-                    // It has waited long enough, so do not queue it again.
-                    RouteDecision::Rejected(_) if self.cluster.routes.is_held(vnode) => {
-                        self.coordinator.reject(out, AdmissionError::CoordinatorChanging)
-                    }
-                    RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
-                    _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
-                    _ if self.must_split(request) => {
-                        self.execute_each(batch, request, None, out, take)
-                    }
-                    RouteDecision::Local => self.coordinate(batch, task, out, take),
-                    RouteDecision::Forward { to, is_fallback: false } => {
-                        self.forwarder.forward(batch, request, Some(vnode), to, mode, take())
-                    }
-                    _ => self.execute_at(batch, task, mode, out, take),
-                })
+        let QueuedRequest { deferred, vnode, mode } = queued;
+        deferred.resume(&self.local, batch, &mut |batch, request, out, take| {
+            let task = VnodeRequest { request, vnode };
+            Some(match decision {
+                // It has waited long enough, so do not queue it again.
+                RouteDecision::Rejected(_) if self.cluster.routes.is_held(vnode) => {
+                    self.coordinator.reject(out, AdmissionError::CoordinatorChanging)
+                }
+                RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
+                _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
+                _ if self.must_split(request) => self.execute_each(batch, request, None, out, take),
+                RouteDecision::Local => self.coordinate(batch, task, out, take),
+                RouteDecision::Forward { to, is_fallback: false } => {
+                    self.forwarder.forward(batch, request, Some(vnode), to, mode, take())
+                }
+                _ => self.execute_at(batch, task, mode, out, take),
             })
         });
-        (batch.origin, batch.routing_deadline) = (None, None);
     }
 }
 

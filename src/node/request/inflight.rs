@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smallvec::SmallVec;
 
+use crate::common::DeferredRequest;
 use crate::common::batch::{
     AckWaiter, Batch, PendingWrite, REPLY_TOO_LONG, REUSED_SIZE_MAX, ReplyTo,
 };
 use crate::common::forwarded_request::ForwardedRequest;
-use crate::common::held_output::{LeaderForward, WaitingRequest};
+use crate::common::held_output::LeaderForward;
 use crate::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
 use crate::common::slab::{Slab, SlabKey};
 use crate::replication::ack_waiters::{AckOutcomes, AckTarget};
@@ -118,7 +119,7 @@ impl Inflight {
         for forward in self.take_forwards(|forward| which(now, forward)) {
             if let Some(LeaderForward { queue, read: Some(request) }) = forward.leader {
                 let (reply_to, routing_deadline) = (forward.reply_to, forward.routing_deadline);
-                queue.push(WaitingRequest { request: *request, reply_to, routing_deadline });
+                queue.push(DeferredRequest { request, reply_to, routing_deadline });
             } else if forward.writes {
                 self.metrics.uncertain.bump();
                 batch.complete(

@@ -112,21 +112,6 @@ impl LocalExecutor {
         }
     }
 
-    /// Runs a command on one vnode of this replica. `Err` lists the cold keys that it needs.
-    #[inline]
-    pub(super) fn run_command(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-    ) -> Result<(), ColdKeys> {
-        if task.request.writes() {
-            self.write_locked(batch, task, out)
-        } else {
-            self.run_read(batch, task, out)
-        }
-    }
-
     /// Whether this node is the only member.
     pub fn is_single_node(&self) -> bool {
         self.cluster.routes.members() == 1

@@ -9,9 +9,11 @@
 //! which begin and commit batches of their own.
 
 pub mod admission;
+mod admitted;
 mod blocking;
 mod commit;
 mod deadline;
+mod deferred;
 mod eviction;
 pub mod explain;
 pub mod fan_out;
@@ -26,7 +28,7 @@ mod multi_key;
 mod offload;
 mod parked;
 mod peer_report;
-mod permit;
+pub(super) mod permit;
 pub mod quorum;
 pub(super) mod replica;
 pub mod router;

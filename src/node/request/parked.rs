@@ -26,11 +26,10 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
+use crate::common::DeferredRequest;
+use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::common::{
-    ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
-};
-use crate::pubsub::monitor::RequestOrigin;
+use crate::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of};
 use crate::replication::backpressure::CapacityWait;
 use crate::request::group::gated::LEADER_CHANGED;
 use crate::request::group::slot_locks::{SLOT_LOCKED, holds_locks, locks_some_slots, wanted_slots};
@@ -46,10 +45,10 @@ use kvorum_runtime::time::{Instant, sleep};
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::mutation::Mutation;
 
-use super::admission::reply_refused;
+use super::Executor;
+use super::admission::{refuse, reply_refused};
 use super::router::Router;
 use super::txn::busy_script::{BusyStatus, POLL_INTERVAL, is_script};
-use super::{Executor, run_detached};
 
 /// The pause before a request that has found a slot locked is run again.
 const LOCKED_PAUSE_MS: u64 = 2;
@@ -57,7 +56,7 @@ const LOCKED_PAUSE_MS: u64 = 2;
 /// A parked request.
 #[derive(Debug)]
 struct ParkedRequest {
-    pub(crate) request: OwnedRequest,
+    pub(crate) request: Arc<OwnedRequest>,
     pub(crate) vnode: VnodeId,
     /// Its [`queue_keys`].
     keys: SmallVec<[Vec<u8>; 1]>,
@@ -188,10 +187,6 @@ impl Router {
         mut once: impl FnMut(&mut Batch, &mut Reply) -> Result<RequestOutcome, ColdKeys>,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
-        if self.local.is_contended(|| wanted_slots(request)) && !batch.has_lock_turn {
-            return self.wait_for_locks(batch, task, reply_to());
-        }
-        batch.has_lock_turn = false;
         let (requester, writes) = (batch.origin, request.writes());
         let must_wait = || {
             self.coordinator.must_throttle_write(request, vnode)
@@ -232,12 +227,12 @@ impl Router {
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
-        batch.is_deferred |= reply_to.is_whole_request();
+        let progress = Progress::deferred(&reply_to);
         let mut keys: SmallVec<[Vec<u8>; 1]> = queue_keys(request).map(<[u8]>::to_vec).collect();
         keys.sort_unstable();
         keys.dedup();
         let parked = Arc::new(ParkedRequest {
-            request: OwnedRequest::of(request),
+            request: OwnedRequest::of(request).into(),
             vnode,
             keys,
             cold_keys: Mutex::new(cold),
@@ -255,7 +250,7 @@ impl Router {
         if self.local.parked.enqueue(&parked) {
             self.spawn_resume(parked);
         }
-        RequestOutcome::Pending
+        RequestOutcome::Pending(progress)
     }
 
     fn has_capacity_for(&self, parked: &ParkedRequest) -> bool {
@@ -311,47 +306,40 @@ impl Router {
 
     fn run_parked(&self, batch: &mut Batch, parked: &ParkedRequest) {
         let Some(reply_to) = parked.reply_to.lock().take() else { return };
-        let origin = RequestOrigin::of(&reply_to);
-        run_detached(batch, parked.request.protocol, reply_to, |batch, out, take| {
-            if let Some(busy) = *parked.busy_error.lock() {
-                return reply_refused(out, parked.request.spec, busy);
+        let routing_deadline = MonotonicMs(batch.monotonic.0 + parked.routing_ms);
+        let mut deferred =
+            DeferredRequest { request: parked.request.clone(), reply_to, routing_deadline };
+        if let Some(busy) = *parked.busy_error.lock() {
+            return refuse(batch, &parked.request, deferred.reply_to, busy);
+        }
+        let mut cold = std::mem::take(&mut *parked.cold_keys.lock());
+        // A value may be spilled again, or the command may need further keys.
+        loop {
+            if let Err(why) = self.engine.load_blocking(batch, &cold) {
+                let error =
+                    error_reply(&format!("ERR the value is on disk and cannot be read: {why}"));
+                return batch.complete(deferred.reply_to, FwdStatus::NotRun, error);
             }
-            let mut cold = std::mem::take(&mut *parked.cold_keys.lock());
-            loop {
-                if let Err(why) = self.engine.load_blocking(batch, &cold) {
-                    return reply_error(
-                        out,
-                        format!("ERR the value is on disk and cannot be read: {why}"),
-                    );
-                }
-                let ran = parked.request.with(|request| {
-                    let task = VnodeRequest { request, vnode: parked.vnode };
-                    self.local.run_timed(batch, origin.as_ref(), request, |batch| {
-                        batch.with_loads_under_locks(|batch| {
-                            self.run_resumed(batch, task, out, &mut *take)
-                        })
-                    })
-                });
-                match ran {
-                    Ok(outcome) => return outcome,
-                    Err(more) if more.is_empty() => {
-                        // The wait for a script has its own limit.
-                        let is_slot_locked = self.local.txns().is_some()
-                            && self.local.busy_script_for_parked(parked).is_none();
-                        if is_slot_locked
-                            && batch.monotonic.since(parked.parked_at) >= parked.routing_ms
-                        {
-                            return reply_error(out, SLOT_LOCKED);
-                        }
-                        *parked.reply_to.lock() = Some(take());
-                        self.yield_to_lock_on_all(batch);
-                        return RequestOutcome::Pending;
-                    }
-                    // The value was spilled again, or the command needs further keys.
-                    Err(more) => cold = more,
-                }
+            let left = deferred.resume(&self.local, batch, &mut |batch, request, out, take| {
+                let task = VnodeRequest { request, vnode: parked.vnode };
+                let ran =
+                    batch.with_loads_under_locks(|batch| self.run_resumed(batch, task, out, take));
+                ran.map_err(|more| cold = more).ok()
+            });
+            let Some(left) = left else { return };
+            deferred = left;
+            if cold.is_empty() {
+                break;
             }
-        });
+        }
+        // The wait for a script has its own limit.
+        let is_slot_locked =
+            self.local.txns().is_some() && self.local.busy_script_for_parked(parked).is_none();
+        if is_slot_locked && batch.monotonic.since(parked.parked_at) >= parked.routing_ms {
+            return batch.complete(deferred.reply_to, FwdStatus::NotRun, error_reply(SLOT_LOCKED));
+        }
+        *parked.reply_to.lock() = Some(deferred.reply_to);
+        self.yield_to_lock_on_all(batch);
     }
 
     /// Fails the parked requests to lock some slots, if all are locked. They leave their queues in
@@ -446,16 +434,13 @@ impl Executor {
             self.begin(&mut batch);
             let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             self.replication.count_deferred(requester, true);
-            let deadline = MonotonicMs(batch.monotonic.0 + parked.routing_ms);
             let mut refusing = TaskSet::default();
             if parked.request.with(is_script)
                 && let Some(node) = self.router.executor.upgrade()
             {
                 refusing.spawn(node.refuse_behind_script(parked.clone()));
             }
-            batch.with_routing_deadline(deadline, |batch| {
-                self.router.run_parked_in_scope(batch, &parked)
-            });
+            self.router.run_parked_in_scope(&mut batch, &parked);
             drop(refusing);
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.

@@ -4,13 +4,19 @@
 //! fallback replicas. Of a later request, only what differs from key to key is checked. Nothing is
 //! rejected here: a request without a permit is routed, and gets its error there.
 
+use super::admitted::{AdmittedRequest, RequestForm};
+use super::group::slot_locks::wanted_slots;
+use crate::common::batch::{Batch, TakeReplyTo};
 use crate::common::{LocatedKey, Request};
+use crate::common::{RequestOutcome, VnodeRequest};
+use crate::replication::backpressure::LARGE;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
 use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::flags::Flag;
 use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
+use kvorum_resp::reply::Reply;
 
 use super::router::Router;
 
@@ -34,7 +40,7 @@ pub(super) struct Permit {
 
 /// The last permits for reading and for writing.
 #[derive(Debug, Default)]
-pub(super) struct Permits {
+pub(crate) struct Permits {
     last: [Option<Permit>; 2],
     /// Set whenever one is issued.
     pub(super) is_new: bool,
@@ -59,6 +65,28 @@ impl Permits {
             permit.take_if(|permit| !permit.covers(router, request, keys, now));
         }
         permit.as_ref()
+    }
+
+    /// Runs a small command on one key, if it need not wait first. `None` if nothing was done.
+    pub(super) fn try_run(
+        &mut self,
+        router: &Router,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> Option<RequestOutcome> {
+        if request.size() >= LARGE {
+            return None;
+        }
+        let key = router.cluster.locate(request.args[1], request.slot);
+        let permit = self.admit(router, request, &[key], batch.now)?;
+        if permit.needs_precheck || router.local.is_contended(|| wanted_slots(request)) {
+            return None;
+        }
+        let task = VnodeRequest { request, vnode: key.vnode };
+        let admitted = AdmittedRequest::new(task, RequestForm::Command, permit.w);
+        admitted.run_and_reply(&router.coordinator, batch, out, reply_to).ok()
     }
 }
 

@@ -211,6 +211,20 @@ impl Router {
         if task.request.can_block() && self.local.spans_vnodes(task.request) {
             return self.coordinate_as_txn(batch, task, out, reply_to);
         }
+        if self.local.is_contended(|| wanted_slots(task.request)) {
+            return self.wait_for_locks(batch, task, reply_to());
+        }
+        self.coordinate_in_turn(batch, task, out, reply_to)
+    }
+
+    /// The same for a request that is next for its slots.
+    pub(super) fn coordinate_in_turn(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
         // Shared by the immediate and the parked path; only one of them takes it.
         let reply_to = std::cell::Cell::new(Some(reply_to));
         let take = || reply_to.take().expect("the reply target is taken once")();
@@ -249,29 +263,6 @@ impl Router {
         }
     }
 
-    /// Runs a command on one key if it need wait for nothing. Returns `false` if nothing was done.
-    pub(super) fn run_at_once(
-        &self,
-        batch: &mut Batch,
-        permits: &mut Permits,
-        request: &Request<'_>,
-        out: &mut Reply,
-    ) -> bool {
-        let (key, writes) = (self.cluster.locate(request.args[1], request.slot), request.writes());
-        let permit = permits.admit(self, request, &[key], batch.now);
-        let has_run = permit
-            .is_some_and(|it| !it.needs_precheck && it.allows_large && (!writes || it.w.0 == 1))
-            && !self.local.is_contended(|| wanted_slots(request))
-            && self
-                .local
-                .run_command(batch, VnodeRequest { request, vnode: key.vnode }, out)
-                .is_ok();
-        if has_run && writes && !self.local.is_single_node() {
-            self.coordinator.replicate(batch, key.vnode, &[], None, 1);
-        }
-        has_run
-    }
-
     /// Splits a command by key. `forwarded` is its mode, if a peer has sent it whole.
     pub(super) fn execute_each(
         &self,
@@ -307,10 +298,6 @@ impl Router {
             let request = Request { args, slot: Some(slot), ..*request };
             let vnode = self.cluster.vnode_at(keyed[0], slot);
             let mark = scratch.bytes.len();
-            if self.run_at_once(batch, &mut permits, &request, &mut scratch) {
-                ends.push((scratch.bytes.len(), FwdStatus::Ok));
-                continue;
-            }
             let gather = &mut gather;
             let later = &mut || {
                 let combined = gather.get_or_insert_with(|| {
@@ -321,17 +308,18 @@ impl Router {
                 ReplyTo::Part { gather: combined.clone(), index }
             };
             let task = VnodeRequest { request: &request, vnode };
-            let outcome = match forwarded {
+            let ran = permits.try_run(self, batch, &request, &mut scratch, later);
+            let outcome = ran.unwrap_or_else(|| match forwarded {
                 None => self.execute_at(batch, task, ForwardMode::PART, &mut scratch, later),
                 Some(mode) => {
                     // The hops so far led to the coordinator of the first key only.
                     let mode = ForwardMode { is_part: true, is_reforwarded: false, ..mode };
                     self.serve_peer(batch, task, mode, &mut scratch, later)
                 }
-            };
+            });
             match outcome {
                 RequestOutcome::Replied(status) => ends.push((scratch.bytes.len(), status)),
-                RequestOutcome::Pending => {
+                RequestOutcome::Pending(_) => {
                     scratch.bytes.truncate(mark);
                     ends.push((mark, FwdStatus::Uncertain));
                 }
@@ -350,7 +338,7 @@ impl Router {
                         batch.complete(reply_to, status, SmallVec::from_slice(bytes));
                     }
                 }
-                RequestOutcome::Pending
+                RequestOutcome::PENDING
             }
             None => {
                 let combined =

@@ -16,7 +16,8 @@
 use std::mem;
 use std::sync::Arc;
 
-use crate::common::batch::{AckWaiter, Batch, ReplyTo};
+use super::admitted::{AdmittedRequest, Confirmation, RequestForm};
+use crate::common::batch::{Batch, ReplyTo};
 use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::run_replies::{RunPart, RunReplies};
 use crate::common::{LocatedKey, Request, VnodeRequest};
@@ -30,6 +31,7 @@ use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_coordinator::replica_set::ReplicaSet;
 use kvorum_linear::txn::slots::SlotSet;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
@@ -59,14 +61,14 @@ impl std::fmt::Debug for Run {
 #[derive(Clone, Copy)]
 struct WaitingReplies {
     position: u64,
-    confirmation: Confirmation,
+    awaited: AwaitedEvent,
     /// Bytes of their requests' records.
     size: usize,
 }
 
 /// What replies wait for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Confirmation {
+enum AwaitedEvent {
     /// W acknowledgements, counting this node, from so many peers.
     Acks { w: u8, peers: usize },
     /// The group's commit. Reads and writes fail with different errors.
@@ -123,11 +125,11 @@ impl Run {
 
     /// Adds a reply that needs no confirmation to those that wait. Returns `false` if none do.
     pub fn append_reply(&self, batch: &mut Batch, reply: &[u8]) -> bool {
-        let Some(WaitingReplies { position, confirmation, .. }) = self.waiting else {
+        let Some(WaitingReplies { position, awaited, .. }) = self.waiting else {
             return false;
         };
-        match confirmation {
-            Confirmation::Shards => {
+        match awaited {
+            AwaitedEvent::Shards => {
                 batch.any_run_part(position).map(|part| part.push(reply, false))
             }
             _ => batch.run_replies(position).map(|replies| replies.push(reply, false)),
@@ -226,57 +228,51 @@ impl Run {
         {
             return None;
         }
-        let vnode = keys[0].vnode;
-        match request.spec.has_one_key(request.args) {
-            true => router.local.run_command(batch, VnodeRequest { request, vnode }, out).ok()?,
+        let (task, w) = (VnodeRequest { request, vnode: keys[0].vnode }, permit.w);
+        let confirmation = match request.spec.has_one_key(request.args) {
+            true => AdmittedRequest::new(task, RequestForm::Command, w)
+                .run(&router.coordinator, batch, out)
+                .ok()?,
             false => offered.run_on_keys(router, batch, permit, keys, out)?,
-        }
-        let has_written = request.writes() && !batch.records.ends.is_empty();
+        };
         if unlikely!(permit.needs_precheck) {
-            if !has_written {
+            if batch.records.ends.is_empty() {
                 // Its reply reveals a state, which must be confirmed like that of a read.
                 out.bytes.truncate(mark);
                 return None;
             }
             router.coordinator.metrics.quorum_prechecks.bump();
         }
-        // Asked after the write, because a node may have joined meanwhile.
-        let (w, has_peers) = (permit.w, has_written && !router.local.is_single_node());
-        if has_peers && (w.0 > 1 || router.cluster.routes.is_moving()) {
-            return Some(self.await_acks(router, batch, (vnode, w), offered, &out.bytes[mark..]));
-        }
-        if has_peers {
-            router.coordinator.replicate(batch, vnode, &[], None, 1);
-        }
-        Some(match batch.holding.is_some() || !batch.txn_messages.is_empty() {
-            true => self.await_commit(router, batch, offered, &out.bytes[mark..]),
-            false => ReplyState::Replied,
+        Some(match confirmation {
+            Confirmation::Nothing => ReplyState::Replied,
+            Confirmation::Acks(eligible, replicas) => {
+                self.await_acks(router, batch, (eligible, replicas), w, offered, &out.bytes[mark..])
+            }
+            Confirmation::Commit => self.await_commit(router, batch, offered, &out.bytes[mark..]),
         })
     }
 
-    /// Replicates a write, whose reply waits for W copies.
+    /// Holds a reply until W nodes have its write.
     #[inline(never)]
     fn await_acks(
         &mut self,
         router: &Router,
         batch: &mut Batch,
-        (vnode, w): (VnodeId, (u8, u8)),
+        (candidates, replicas): (u16, &ReplicaSet),
+        w: (u8, u8),
         offered: &RunRequest<'_>,
         reply: &[u8],
     ) -> ReplyState {
-        let waiter = AckWaiter::BatchWrite(batch.pending_writes.len());
-        let (candidates, replicas) =
-            router.coordinator.replicate(batch, vnode, &[], Some(waiter), w.0);
         let (peers, is_joint) = (candidates.count_ones() as usize, replicas.is_joint());
-        let (confirmation, size) = (Confirmation::Acks { w: w.0, peers }, batch.records.size());
+        let (awaited, size) = (AwaitedEvent::Acks { w: w.0, peers }, batch.records.size());
         let deadline = router.local.deadline(batch, size);
         let outcome = if !is_joint
-            && self.can_join(batch, confirmation)
+            && self.can_join(batch, awaited)
             && batch.join_ack_waits(peers, deadline)
         {
             self.join(batch, reply, size)
         } else {
-            let reply_to = self.start_waiting(offered, confirmation, reply, size);
+            let reply_to = self.start_waiting(offered, awaited, reply, size);
             let reply_to = router.local.attach_publishes(batch, reply_to);
             router.coordinator.await_acks(
                 batch,
@@ -305,11 +301,11 @@ impl Run {
         if router.local.txns().is_some() && batch.txn_messages.is_empty() {
             return self.await_shard(batch, offered, reply);
         }
-        let confirmation = Confirmation::Commit { writes: offered.request.writes() };
-        if self.can_join(batch, confirmation) {
+        let awaited = AwaitedEvent::Commit { writes: offered.request.writes() };
+        if self.can_join(batch, awaited) {
             return self.join(batch, reply, 0);
         }
-        let reply_to = self.start_waiting(offered, confirmation, reply, 0);
+        let reply_to = self.start_waiting(offered, awaited, reply, 0);
         let reply_to = router.local.attach_publishes(batch, reply_to);
         batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::new());
         ReplyState::Waiting
@@ -322,9 +318,8 @@ impl Run {
         offered: &RunRequest<'_>,
         reply: &[u8],
     ) -> ReplyState {
-        let confirmation = Confirmation::Shards;
-        let position =
-            self.waiting.filter(|it| it.confirmation == confirmation).map(|it| it.position);
+        let awaited = AwaitedEvent::Shards;
+        let position = self.waiting.filter(|it| it.awaited == awaited).map(|it| it.position);
         if let Some(part) = position.and_then(|position| batch.own_run_part(position)) {
             part.push(reply, true);
             return ReplyState::Joined;
@@ -334,14 +329,14 @@ impl Run {
             None => (RunPart::new(offered.replies), ReplyState::Waiting),
         };
         part.push(reply, true);
-        self.waiting = Some(WaitingReplies { position: part.position, confirmation, size: 0 });
+        self.waiting = Some(WaitingReplies { position: part.position, awaited, size: 0 });
         batch.complete(ReplyTo::RunPart(part), FwdStatus::Ok, ReplyBytes::new());
         state
     }
 
-    fn can_join(&self, batch: &mut Batch, confirmation: Confirmation) -> bool {
+    fn can_join(&self, batch: &mut Batch, awaited: AwaitedEvent) -> bool {
         self.waiting.is_some_and(|waiting| {
-            waiting.confirmation == confirmation
+            waiting.awaited == awaited
                 && waiting.size < LARGE
                 && batch.txn_messages.is_empty()
                 && batch.run_replies(waiting.position).is_some()
@@ -358,13 +353,13 @@ impl Run {
     fn start_waiting(
         &mut self,
         offered: &RunRequest<'_>,
-        confirmation: Confirmation,
+        awaited: AwaitedEvent,
         reply: &[u8],
         size: usize,
     ) -> ReplyTo {
         let mut replies = RunReplies::new(offered.replies);
         replies.push(reply, true);
-        self.waiting = Some(WaitingReplies { position: replies.position, confirmation, size });
+        self.waiting = Some(WaitingReplies { position: replies.position, awaited, size });
         ReplyTo::Run(replies)
     }
 }
@@ -425,20 +420,24 @@ impl<'r> RunRequest<'r> {
 
     /// Runs a transaction, or a command that may have several keys or block.
     #[inline(never)]
-    fn run_on_keys(
+    fn run_on_keys<'c>(
         &self,
-        router: &Router,
+        router: &'c Router,
         batch: &mut Batch,
         permit: &Permit,
         keys: &[LocatedKey<'_>],
         out: &mut Reply,
-    ) -> Option<()> {
+    ) -> Option<Confirmation<'c>> {
         // The permit was issued for another request, or for the first key.
         if self.request.writes() && !router.engine.store.has_space_for(keys[0].vnode, self.size()) {
             return None;
         }
+        let task = VnodeRequest { request: self.request, vnode: keys[0].vnode };
+        let run = |form: RequestForm<'_>, batch: &mut Batch, out: &mut Reply| {
+            AdmittedRequest::new(task, form, permit.w).run(&router.coordinator, batch, out).ok()
+        };
         if matches!(self.request.spec.run, ExecKind::PerKey { .. }) {
-            return MultiKeyCommand::new(&router.local, self.request, keys).run(batch, out).ok();
+            return run(RequestForm::MultiKey(keys), batch, out);
         }
         let (request, mark, can_block) = (self.request, out.bytes.len(), self.request.can_block());
         // Earlier clients are served first.
@@ -457,11 +456,8 @@ impl<'r> RunRequest<'r> {
         {
             return None;
         }
-        if is_one_slot && is_command {
-            router
-                .local
-                .run_command(batch, VnodeRequest { request, vnode: keys[0].vnode }, out)
-                .ok()?;
+        let confirmation = if is_one_slot && is_command {
+            run(RequestForm::Command, batch, out)?
         } else {
             let vnodes = sorted_vnodes(keys.iter().map(|one| one.vnode));
             if !is_command && !request.writes()
@@ -471,15 +467,16 @@ impl<'r> RunRequest<'r> {
             }
             let body = self.body.unwrap_or(&TxnBody::Request);
             let txn = LocalTxn { request, body, keys, vnodes: &vnodes, quorum: permit.quorum };
-            txn.run(&router.local, batch, out).ok()?;
+            let confirmation = run(RequestForm::Txn(&txn), batch, out)?;
             if unlikely!(!batch.slow.is_empty()) {
                 router.local.report_slow(batch, &RequestOrigin::Session(self.replies.clone()));
             }
-        }
+            confirmation
+        };
         if can_block && batch.records.ends.is_empty() && is_null_reply(&out.bytes[mark..]) {
             out.bytes.truncate(mark);
             return None;
         }
-        Some(())
+        Some(confirmation)
     }
 }

@@ -9,6 +9,7 @@ use super::local::LocalExecutor;
 use crate::common::Request;
 use crate::common::batch::Batch;
 use crate::common::command_trace::SlowCommand;
+use crate::common::{Progress, RequestOutcome};
 use crate::pubsub::monitor::RequestOrigin;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::AtomicCommand;
@@ -94,8 +95,9 @@ pub(super) fn with_caller<T>(
 }
 
 impl LocalExecutor {
-    /// Runs a request for `origin`, and reports it there if it is slow.
-    pub(crate) fn run_timed<T>(
+    /// Runs a request for `origin`, and reports it there if it is slow. An attempt without an
+    /// outcome will be repeated.
+    pub(crate) fn run_timed<T: Copy + Into<Option<RequestOutcome>>>(
         &self,
         batch: &mut Batch,
         origin: Option<&RequestOrigin>,
@@ -110,13 +112,14 @@ impl LocalExecutor {
         let limit = limit.filter(|_| is_timed(request.spec, request.args, limit));
         let begun = limit.map(|_| Instant::now());
         let before = std::mem::replace(&mut batch.origin, peer_origin);
-        batch.is_deferred = false;
         let ran = with_caller(batch, origin, run);
         batch.origin = before;
         let Some(origin) = origin else { return ran };
         if let Some(elapsed) = begun.map(|begun| begun.elapsed())
             && limit.is_some_and(|limit| elapsed >= limit)
-            && !batch.take_deferred()
+            && ran.into().is_some_and(|it| {
+                !matches!(it, RequestOutcome::Pending(Progress { is_deferred: true, .. }))
+            })
             && let Some(sent) = client_args(request.spec, request.args)
         {
             batch.slow.push(SlowCommand::of(&sent, elapsed));

@@ -315,7 +315,7 @@ impl TopologyService {
             }
             service.complete_deferred(reply_to, &reply);
         });
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     pub(crate) fn complete_deferred(&self, reply_to: ReplyTo, reply: &Reply) {
@@ -443,7 +443,7 @@ impl TopologyService {
             }
             service.complete_deferred(reply_to, &reply);
         });
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// Returns this node's topology once it has reached `epoch`, or `None` on timeout.

@@ -231,7 +231,7 @@ impl TopologyService {
             }
             service.complete_deferred(reply_to, &reply);
         });
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// Builds the metadata group request that creates a keyspace. `default` is the default

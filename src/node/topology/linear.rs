@@ -43,7 +43,7 @@ impl TopologyService {
             }
             service.complete_deferred(reply_to, &reply);
         });
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     async fn transfer_groups(&self, groups: Vec<GroupView>, out: &mut Reply) -> Result<(), String> {

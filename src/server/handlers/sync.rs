@@ -166,8 +166,9 @@ impl LocalRequester {
         node.executor.begin(&mut batch);
         for args in std::mem::take(&mut self.unsent) {
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            let submitted = self
-                .run(&args, &mut out, |request, out| node.submit(&mut batch, request, out, &queue));
+            let submitted = self.run(&args, &mut out, |request, out| {
+                node.submit(&mut batch, request, out, &queue).into()
+            });
             if submitted == Submitted::Replied {
                 queue.push(&out.bytes.split());
             }

@@ -51,6 +51,8 @@ pub(crate) struct CommandTimer {
     since: Instant,
     /// The last command run, unless it was rejected.
     pub(crate) ran: Option<&'static Spec>,
+    /// Whether it is timed where it runs, later or elsewhere.
+    pub(super) is_deferred: bool,
     /// Requests since the clock was read.
     calls: u64,
     /// The measurements that are not in the shared table yet.
@@ -59,7 +61,13 @@ pub(crate) struct CommandTimer {
 
 impl Default for CommandTimer {
     fn default() -> CommandTimer {
-        CommandTimer { since: Instant::now(), ran: None, calls: 0, unpublished: Vec::new() }
+        CommandTimer {
+            since: Instant::now(),
+            ran: None,
+            is_deferred: false,
+            calls: 0,
+            unpublished: Vec::new(),
+        }
     }
 }
 
@@ -112,7 +120,8 @@ impl Session {
         self.timer.since = now;
         self.record_calls(server, (spec.name, calls, Some(took)));
         server.hot_keys.record(self.database, spec, args, calls);
-        let is_own = !self.batch.take_deferred() && !spec.flags.has(Flag::SkipSlowlog);
+        let is_own =
+            !std::mem::take(&mut self.timer.is_deferred) && !spec.flags.has(Flag::SkipSlowlog);
         if unlikely!(is_own && slow.is_some_and(|slow| took >= slow)) {
             let slow = SlowCommand::of(args, took);
             match self.blocked {

@@ -42,6 +42,7 @@ use crate::handlers::{
     acl, client, cluster, config, connection, functions, info, kv, latency, memory, persistence,
     pubsub, scripting, sentinel, slowlog, transaction,
 };
+use kvorum_node::common::{Progress, RequestOutcome};
 
 impl Session {
     /// Runs one request. Its reply goes to `out`, or to the connection's reply queue now or later.
@@ -348,7 +349,7 @@ impl Session {
             &Request<'_>,
             &mut Reply,
             &Arc<ReplyQueue>,
-        ) -> Submitted,
+        ) -> RequestOutcome,
     ) {
         let Request { spec, args, .. } = *request;
         self.run.expire_permits();
@@ -356,20 +357,19 @@ impl Session {
             self.record_w(server, request);
         }
         let routes_version = server.node.cluster.version();
-        self.batch.has_run = false;
         if matches!(spec.run, ExecKind::FanOut(_)) {
             // The console shows the whole cluster.
             self.batch.scans_own_slots =
                 server.settings().scan_own_slots && !self.client.is_console();
         }
-        let submitted = submit(&server.node, &mut self.batch, request, out, &self.replies);
-        if submitted == Submitted::Pending {
-            self.record_order(server, request, routes_version);
-        }
-        if submitted == Submitted::Pending && matches!(spec.run, ExecKind::Atomic(_)) {
+        let outcome = submit(&server.node, &mut self.batch, request, out, &self.replies);
+        let RequestOutcome::Pending(progress) = outcome else { return };
+        self.timer.is_deferred |= progress.is_deferred;
+        self.record_order(server, request, progress, routes_version);
+        if matches!(spec.run, ExecKind::Atomic(_)) {
             self.may_publish = true;
         }
-        if submitted == Submitted::Pending && spec.can_block(args) {
+        if spec.can_block(args) {
             // More than a clock can show is for ever.
             let timeout = block_timeout(spec, args);
             let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -379,7 +379,7 @@ impl Session {
             true => ExpectedReply::Write,
             false => ExpectedReply::Read,
         };
-        self.track_pending(submitted, expected);
+        self.track_pending(Submitted::Pending, expected);
     }
 
     /// Accounts for a reply that will arrive later.
@@ -444,9 +444,15 @@ impl Session {
     }
 
     /// Records a request whose reply comes later, if later ones may have to wait for it.
-    fn record_order(&mut self, server: &Server, request: &Request<'_>, routes_version: u64) {
+    fn record_order(
+        &mut self,
+        server: &Server,
+        request: &Request<'_>,
+        progress: Progress,
+        routes_version: u64,
+    ) {
         let Request { spec, args, slot, quorum_override: ordered, readonly, .. } = *request;
-        if std::mem::take(&mut self.batch.is_barrier) {
+        if progress.is_barrier {
             return self.order.record_barrier(self.pending);
         }
         let cluster = &server.node.cluster;
@@ -454,9 +460,7 @@ impl Session {
         let is_linear = server.node.executor.router.locator.is_linear(request);
         let asks_replicas = !is_linear
             && (cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1));
-        // Of a command that is split by key, only some parts may have run.
-        let is_whole = matches!(spec.run, ExecKind::Slot(_) | ExecKind::Atomic(_));
-        if self.batch.has_run && is_whole && !asks_replicas {
+        if progress.has_run && !asks_replicas {
             return;
         }
         // A later read runs on this replica under READONLY, or if it also names a `quorum` key.

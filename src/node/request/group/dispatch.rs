@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::common::DeferredRequest;
+use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
-use crate::common::held_output::{LeaderForward, WaitingRequest};
+use crate::common::held_output::LeaderForward;
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::{OwnedRequest, Request, RequestOutcome, reply_error};
-use crate::pubsub::monitor::RequestOrigin;
 use crate::request::forward::Forwarder;
 use crate::request::inflight::error_reply;
 use crate::request::router::Router;
@@ -49,19 +50,14 @@ impl Router {
         {
             return outcome;
         }
-        let (reply_to, routing_deadline) =
-            (take(), self.local.routing_deadline(batch, request.size()));
+        let reply_to = take();
         if let Some(replies) = reply_to.client().filter(|_| request.can_block()) {
             // A timeout is remembered, and takes effect after the first look at the keys.
             replies.block_at(BlockedAt::Queued);
         }
-        batch.is_deferred |= reply_to.is_whole_request();
-        group.queue.push(WaitingRequest {
-            request: OwnedRequest::of(request),
-            reply_to,
-            routing_deadline,
-        });
-        RequestOutcome::Pending
+        let progress = Progress::deferred(&reply_to);
+        group.queue.push(DeferredRequest::new(&self.local, batch, request, reply_to));
+        RequestOutcome::Pending(progress)
     }
 
     /// Runs, forwards or rejects a request. `None` if it must wait.
@@ -90,10 +86,10 @@ impl Router {
                 if reply_to.peer().is_some() && request.can_block() {
                     // The client's node owns the timeout, so it must know where the request waits.
                     batch.complete(reply_to, FwdStatus::Unserved, ReplyBytes::new());
-                    return Some(RequestOutcome::Pending);
+                    return Some(RequestOutcome::PENDING);
                 }
                 let can_retry = !request.writes() && !request.can_block();
-                let read = can_retry.then(|| Box::new(OwnedRequest::of(request)));
+                let read = can_retry.then(|| Arc::new(OwnedRequest::of(request)));
                 let forward = LeaderForward { queue: group.queue.clone(), read };
                 Some(self.forwarder.forward_to_leader(
                     batch,
@@ -112,29 +108,13 @@ impl Router {
         &self,
         batch: &mut Batch,
         group: &LinearGroup,
-        waiting: WaitingRequest,
-    ) -> Option<WaitingRequest> {
-        let WaitingRequest { request, reply_to, routing_deadline } = waiting;
-        let (mut out, origin) = (Reply::new(request.protocol), RequestOrigin::of(&reply_to));
-        let mut reply_to = Some(reply_to);
-        let mut take = || reply_to.take().expect("the reply target is taken once");
-        let outcome = request.with(|request| {
-            let dispatch = |batch: &mut Batch| {
-                batch.with_routing_deadline(routing_deadline, |batch| {
-                    self.dispatch_to_leader(batch, group, request, &mut out, &mut take)
-                })
-            };
-            self.local.run_timed(batch, origin.as_ref(), request, dispatch)
-        });
-        let is_late = routing_deadline <= batch.monotonic;
-        let outcome = outcome.or_else(|| is_late.then(|| reply_error(&mut out, NOT_SERVING)));
-        match (outcome, reply_to?) {
-            (Some(RequestOutcome::Replied(status)), reply_to) => {
-                batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
-                None
-            }
-            (_, reply_to) => Some(WaitingRequest { request, reply_to, routing_deadline }),
-        }
+        waiting: DeferredRequest,
+    ) -> Option<DeferredRequest> {
+        let is_late = waiting.routing_deadline <= batch.monotonic;
+        waiting.resume(&self.local, batch, &mut |batch, request, out, take| {
+            let outcome = self.dispatch_to_leader(batch, group, request, out, take);
+            outcome.or_else(|| is_late.then(|| reply_error(out, NOT_SERVING)))
+        })
     }
 
     /// Routes again the requests that are blocked here, since this node's leadership has ended.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::cluster::Cluster;
+use crate::common::Progress;
 use crate::common::batch::{Batch, TakeReplyTo};
 use crate::common::held_output::{CommandGate, HeldOutput, HeldReply};
 use crate::common::reply_queue::ReplyBytes;
@@ -205,8 +206,7 @@ impl Router {
             batch.complete(take(), status, ReplyBytes::from_slice(&out.bytes[mark..]));
             out.bytes.truncate(mark);
             // Later requests of its connection run after it, here or at a later leader.
-            batch.has_run = true;
-            RequestOutcome::Pending
+            RequestOutcome::Pending(Progress::RAN)
         })
     }
 
@@ -235,11 +235,9 @@ impl Router {
             ExecKind::PerKey { stride, .. } if parts == stride && !request.writes() => {
                 self.execute_as_txn(batch, request, out, take)
             }
-            _ if request.spec.has_one_key(request.args)
-                && self.run_at_once(batch, &mut Permits::default(), request, out) =>
-            {
-                RequestOutcome::Replied(FwdStatus::Ok)
-            }
+            _ if request.spec.has_one_key(request.args) => Permits::default()
+                .try_run(self, batch, request, out, take)
+                .unwrap_or_else(|| self.execute(batch, request, out, take)),
             _ => self.execute(batch, request, out, take),
         }
     }

@@ -20,14 +20,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use crate::common::DeferredRequest;
+use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo};
-use crate::common::held_output::{WaitingQueue, WaitingRequest};
-use crate::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of};
-use crate::pubsub::monitor::RequestOrigin;
+use crate::common::held_output::WaitingQueue;
+use crate::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of};
 use crate::request::inflight::error_reply;
 use crate::request::local::LocalExecutor;
 use crate::request::router::Router;
-use crate::request::run_detached;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
@@ -100,7 +100,7 @@ impl SharedTxnTable {
 }
 
 struct LockWaiter {
-    waiting: WaitingRequest,
+    waiting: DeferredRequest,
     vnode: VnodeId,
     slots: SlotSet,
     /// See [`locks_some_slots`].
@@ -241,10 +241,8 @@ impl Router {
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         let waiters = &self.local.txns().expect("only a shard has locks").waiters;
-        batch.is_deferred |= reply_to.is_whole_request();
-        let routing_deadline = self.local.routing_deadline(batch, request.size());
-        let waiting =
-            WaitingRequest { request: OwnedRequest::of(request), reply_to, routing_deadline };
+        let progress = Progress::deferred(&reply_to);
+        let waiting = DeferredRequest::new(&self.local, batch, request, reply_to);
         let (slots, mut state) = (wanted_slots(request), waiters.state.lock());
         state.1.add(&slots);
         let locks_some = locks_some_slots(request, &slots);
@@ -252,7 +250,7 @@ impl Router {
         waiters.count.fetch_add(1, Ordering::SeqCst);
         // The lock may have gone since it was seen.
         waiters.queue.wake.notify_one();
-        RequestOutcome::Pending
+        RequestOutcome::Pending(progress)
     }
 
     /// Runs the requests of `group` whose slots have become free, and fails those that are late. If
@@ -305,28 +303,20 @@ impl Router {
     }
 
     /// Runs a waiter, in a batch that has passed the gate.
-    fn take_turn(&self, batch: &mut Batch, waiting: WaitingRequest, vnode: VnodeId) {
-        let WaitingRequest { request: owned, reply_to, routing_deadline } = waiting;
-        let origin = RequestOrigin::of(&reply_to);
-        owned.with(|request| {
-            let run = |batch: &mut Batch| {
-                run_detached(batch, request.protocol, reply_to, |batch, out, take| {
-                    self.local.run_timed(batch, origin.as_ref(), request, |batch| {
-                        batch.has_lock_turn = true;
-                        batch.with_routing_deadline(routing_deadline, |batch| {
-                            self.coordinate_now(batch, VnodeRequest { request, vnode }, out, take)
-                        })
-                    })
-                });
-            };
-            self.run_gated(batch, request.writes(), run).expect("the batch has a permit");
-        });
+    fn take_turn(&self, batch: &mut Batch, waiting: DeferredRequest, vnode: VnodeId) {
+        let writes = waiting.request.with(|request| request.writes());
+        let run = |batch: &mut Batch| {
+            waiting.resume(&self.local, batch, &mut |batch, request, out, take| {
+                Some(self.coordinate_in_turn(batch, VnodeRequest { request, vnode }, out, take))
+            })
+        };
+        self.run_gated(batch, writes, run).expect("the batch has a permit");
     }
 }
 
 /// Returns a waiter if it can be routed again as it is, and answers it otherwise. A blocked request
 /// may have timed out meanwhile, and must not take this for an attempt that found nothing.
-fn prepare_for_next_leader(batch: &mut Batch, waiting: WaitingRequest) -> Option<WaitingRequest> {
+fn prepare_for_next_leader(batch: &mut Batch, waiting: DeferredRequest) -> Option<DeferredRequest> {
     let has_keys = waiting.request.with(|request| keys_of(request).next().is_some());
     if has_keys && !matches!(waiting.reply_to, ReplyTo::Blocked { .. }) {
         return Some(waiting);

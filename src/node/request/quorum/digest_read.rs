@@ -134,7 +134,7 @@ impl QuorumCoordinator {
         let flags = self.cluster.check_flags(vnode);
         batch.to(peer).send(&Message::Check { id, vnode, flags, digest, key });
         batch.operations.started.push(slab_key);
-        Ok(Ok(RequestOutcome::Pending))
+        Ok(Ok(RequestOutcome::PENDING))
     }
 
     /// Handles the reply to a digest read's check, also if the read has been upgraded since.

@@ -8,11 +8,10 @@
 
 use std::time::Duration;
 
-use crate::common::batch::{Batch, ReplyTo};
+use crate::common::batch::Batch;
 use crate::common::slab::SlabKey;
-use crate::common::{OwnedRequest, Request, VnodeRequest};
-use crate::request::admission::reply_refused;
-use crate::request::run_detached;
+use crate::common::{Request, VnodeRequest};
+use crate::request::admission::refuse;
 use kvorum_coordinator::operation::Effect;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::{Mutex, MutexGuard};
@@ -38,14 +37,6 @@ pub(in crate::request) enum RunThread {
     Awaited,
     /// Its own.
     Own,
-}
-
-/// Answers a request with the BUSY `error`.
-#[cold]
-pub(super) fn refuse(batch: &mut Batch, request: &OwnedRequest, reply_to: ReplyTo, error: &str) {
-    run_detached(batch, request.protocol, reply_to, |_, out, _| {
-        reply_refused(out, request.spec, error)
-    });
 }
 
 impl QuorumCoordinator {
@@ -79,7 +70,7 @@ impl QuorumCoordinator {
             return None;
         }
         loop {
-            if let Some(reply) = self.try_run(batch, operation) {
+            if let Some(reply) = self.try_run(batch, slab_key, operation) {
                 return Some(reply);
             }
             if self.offload_run(slab_key, operation)

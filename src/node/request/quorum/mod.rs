@@ -18,7 +18,9 @@ use std::sync::{Arc, Weak};
 use smallvec::{SmallVec, smallvec};
 
 use crate::cluster::Cluster;
-use crate::common::batch::{AckWaiter, Batch, ReplyTo};
+use crate::common::DONE;
+use crate::common::Progress;
+use crate::common::batch::{Batch, ReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::slab::{Slab, SlabKey};
@@ -26,6 +28,7 @@ use crate::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeReques
 use crate::engine::Engine;
 use crate::pubsub::monitor::RequestOrigin;
 use crate::replication::Replication;
+use crate::request::admitted::{AdmittedRequest, Confirmation, RequestForm};
 use crate::request::local::LocalExecutor;
 use kvorum_base::hash::Digest;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
@@ -47,6 +50,7 @@ use kvorum_storage::store::lock_wait::pause_for_locks;
 use kvorum_storage::store::vnode_read::VnodeRead;
 
 use super::Executor;
+use super::admission::refuse;
 use super::group::LinearGroups;
 use super::inflight::Inflight;
 use super::invoke::AbsentKeys;
@@ -57,7 +61,7 @@ use super::replica::ReplicaReceiver;
 use digest_read::DigestRead;
 use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
-use long_script::{RunThread, refuse};
+use long_script::RunThread;
 
 /// The key that replicas are asked about for a script or transaction that declares none. Such a
 /// request is routed to vnode 0, which contains this key. Asking proves that a quorum is reachable,
@@ -210,7 +214,7 @@ impl QuorumCoordinator {
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         let writes = request.writes();
-        batch.is_deferred |= writes && reply_to.is_whole_request();
+        let is_deferred = writes && reply_to.is_whole_request();
         match writes {
             true => self.metrics.quorum_prechecks.bump(),
             false => self.metrics.quorum_reads.bump(),
@@ -231,7 +235,7 @@ impl QuorumCoordinator {
             }
             if let Some(error) = self.pause_for_script(batch, request, &mut waiting_since) {
                 refuse(batch, &work.request, reply_to, error);
-                return RequestOutcome::Pending;
+                return RequestOutcome::PENDING;
             }
         };
         let seen = seen.unwrap_or_else(|| {
@@ -273,7 +277,7 @@ impl QuorumCoordinator {
         self.apply_effects(batch, slab_key, &mut operation, effects);
         self.run_ready_operations(batch);
         batch.operations.started.push(slab_key);
-        RequestOutcome::Pending
+        RequestOutcome::Pending(Progress { is_deferred, ..Progress::BEGUN })
     }
 
     /// Starts asking the other replicas of a key whether their state has this `digest`. The reply
@@ -409,7 +413,7 @@ impl QuorumCoordinator {
                     let Some(reply) = self.run_around_scripts(batch, slab_key, operation) else {
                         continue;
                     };
-                    let unchanged = self.finish_run(batch, slab_key, operation, &reply);
+                    let unchanged = self.finish_run(batch, operation, &reply);
                     operation.machine.on_executed(unchanged, &mut effects);
                     self.key_queues.finish_turn(batch, slab_key, operation);
                 }
@@ -453,31 +457,46 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Runs the operation's command. `None` if a long-running script holds its locks.
-    fn try_run(&self, batch: &mut Batch, operation: &QuorumTask) -> Option<Reply> {
-        let work = &operation.work;
-        let mut out = Reply::new(work.request.protocol);
-        let origin = operation.reply_to.as_ref().and_then(RequestOrigin::of);
-        let ran = work.request.with(|request| {
-            let mut once = |batch: &mut Batch| {
-                let task = VnodeRequest { request, vnode: work.vnode };
-                batch.with_loads_under_locks(|batch| self.local.run_locally(batch, task, &mut out))
+    /// Runs and replicates the operation's command. `None` if a long-running script holds its locks.
+    fn try_run(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+    ) -> Option<Reply> {
+        let QuorumTask { work, machine, reply_to, .. } = operation;
+        let (mut out, mut ran) = (Reply::new(work.request.protocol), None);
+        let (origin, w) = (reply_to.as_ref().and_then(RequestOrigin::of), machine.w());
+        work.request.with(|request| {
+            let task = VnodeRequest { request, vnode: work.vnode };
+            let admitted = AdmittedRequest::new(task, RequestForm::Unknown, (w, work.w));
+            let admitted = AdmittedRequest { operation: Some(slab_key), ..admitted };
+            let once = |batch: &mut Batch| {
+                batch.with_loads_under_locks(|batch| admitted.run(self, batch, &mut out))
             };
-            let run = |batch: &mut Batch| self.engine.run_loading_unless_locked(batch, &mut once);
-            self.local.run_timed(batch, origin.as_ref(), request, run)
+            self.local.run_timed(batch, origin.as_ref(), request, |batch| {
+                ran = self.engine.run_loading_unless_locked(batch, once).transpose();
+                ran.is_some().then_some(DONE)
+            })
         });
-        if let Err(why) = ran.transpose()? {
-            batch.records.clear();
-            write_read_error(&mut out, &why);
+        match ran? {
+            Ok(Confirmation::Acks(_, replicas)) if self.cluster.routes.is_moving() => {
+                let (others, needed) = self.cluster.routes.joint_write_quorum(replicas, w, work.w);
+                machine.require_joint(others, needed);
+            }
+            Ok(_) => {}
+            Err(why) => {
+                batch.records.clear();
+                write_read_error(&mut out, &why);
+            }
         }
         Some(out)
     }
 
-    /// Replicates what the command has changed. If nothing, returns the keys' states afterwards.
+    /// Keeps the reply of a command. If it has changed nothing, returns the keys' states afterwards.
     fn finish_run(
         &self,
         batch: &mut Batch,
-        slab_key: SlabKey,
         operation: &mut QuorumTask,
         out: &Reply,
     ) -> Option<KeySnapshots> {
@@ -495,12 +514,6 @@ impl QuorumCoordinator {
             && let Some(RequestOrigin::Session(replies)) = RequestOrigin::of(reply_to)
         {
             replies.mark_served(BlockedAt::Local(*id));
-        }
-        let (w, waiter) = (operation.machine.w(), Some(AckWaiter::Quorum(slab_key)));
-        let (_, replicas) = self.replicate(batch, work.vnode, &[], waiter, w);
-        if self.cluster.routes.is_moving() {
-            let (others, needed) = self.cluster.routes.joint_write_quorum(replicas, w, work.w);
-            operation.machine.require_joint(others, needed);
         }
         None
     }

@@ -1,10 +1,9 @@
 //! The coordinator's data path (Dynamo §4.5): admit → run → replicate → wait for W copies.
 
-use smallvec::SmallVec;
-
 use crate::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
 use crate::common::reply_queue::ReplyBytes;
-use crate::common::{ColdKeys, DONE, RequestOutcome, VnodeRequest, locked_out};
+use crate::common::{ColdKeys, RequestOutcome, VnodeRequest, locked_out};
+use crate::request::admitted::{AdmittedRequest, RequestForm};
 use crate::request::deadline::extra_time_ms;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::time::MonotonicMs;
@@ -48,10 +47,14 @@ impl QuorumCoordinator {
             }
             return Ok(outcome.unwrap_or_else(|to| self.begin_quorum(batch, task, &plan, to)));
         }
-        if request.writes() {
-            return self.run_write(batch, task, &plan, out, reply_to);
+        let admitted =
+            AdmittedRequest::new(task, RequestForm::Unknown, (plan.effective.w, plan.contract_w));
+        let admitted = AdmittedRequest { fallbacks: &plan.fallbacks, ..admitted };
+        let outcome = admitted.run_and_reply(self, batch, out, reply_to)?;
+        if request.writes() && !batch.records.ends.is_empty() {
+            self.count_sloppy_write(vnode, &plan.fallbacks);
         }
-        self.local.read_locally(batch, task, out).map(|()| DONE)
+        Ok(outcome)
     }
 
     /// Updates the sloppy quorum metrics for a write with these fallback replicas.
@@ -62,32 +65,6 @@ impl QuorumCoordinator {
         if !self.cluster.routes.receives_writes(vnode, self.cluster.routes.me()) {
             self.metrics.blind_writes.bump();
         }
-    }
-
-    fn run_write(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        plan: &QuorumPlan,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> Result<RequestOutcome, ColdKeys> {
-        let (mark, vnode) = (out.bytes.len(), task.vnode);
-        self.local.run_locally(batch, task, out)?;
-        batch.has_run = true;
-        if batch.records.ends.is_empty() {
-            return Ok(self.local.finish_reply(batch, mark, out, reply_to));
-        }
-        self.count_sloppy_write(vnode, &plan.fallbacks);
-        if plan.effective.w <= 1 && !self.cluster.routes.is_moving() {
-            self.replicate(batch, vnode, &[], None, 1);
-            return Ok(self.local.finish_reply(batch, mark, out, reply_to));
-        }
-        let reply = SmallVec::from_slice(&out.bytes[mark..]);
-        out.bytes.truncate(mark);
-        let reply_to = self.local.attach_publishes(batch, reply_to());
-        self.replicate_and_wait(batch, vnode, plan, reply_to, reply);
-        Ok(RequestOutcome::Pending)
     }
 
     /// Sends the records of the last command to the other replicas and the fallback replicas. The

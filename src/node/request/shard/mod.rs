@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use crate::cluster::capabilities::Capability;
+use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
@@ -163,7 +164,7 @@ impl Router {
                 self.execute(batch, &part, out, take)
             });
         }
-        RequestOutcome::Pending
+        RequestOutcome::PENDING
     }
 
     /// Spawns the task of a request.
@@ -193,7 +194,6 @@ impl Router {
         let blocked = blocked.zip(reply_to.client());
         blocked.iter().for_each(|(_, session)| _ = session.block_at(BlockedAt::Task));
         let is_exec = matches!(request.spec.run, ExecKind::Atomic(_));
-        batch.is_barrier = true;
         spawn(async move {
             let mut reply = match blocked {
                 Some((command, session)) => client.run_blocking(command, method, &session).await,
@@ -206,7 +206,7 @@ impl Router {
             }
             client.deliver(reply_to, &reply).await;
         });
-        RequestOutcome::Pending
+        RequestOutcome::Pending(Progress { is_barrier: true, ..Progress::BEGUN })
     }
 }
 

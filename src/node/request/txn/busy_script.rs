@@ -390,7 +390,7 @@ impl Router {
             // On failure, the requester is answered at its deadline.
             let _ = node.commit_batch(&mut batch).await;
         });
-        Some(RequestOutcome::Pending)
+        Some(RequestOutcome::PENDING)
     }
 }
 

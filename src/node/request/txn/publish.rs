@@ -8,6 +8,7 @@
 //! They return to the client's node and are published from there, so they stay in order with the
 //! client's own PUBLISH commands. As for those, the reply waits for the subscribers' nodes.
 
+use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::publish_batch::{ChannelKind, PendingMessage};
 use crate::common::reply_queue::ReplyBytes;
@@ -58,7 +59,7 @@ impl LocalExecutor {
         out.bytes.truncate(mark);
         let reply_to = self.attach_publishes(batch, reply_to());
         batch.complete(reply_to, FwdStatus::Ok, reply);
-        RequestOutcome::Pending
+        RequestOutcome::Pending(Progress::RAN)
     }
 }
 

@@ -1,0 +1,121 @@
+//! The one place where an admitted request runs, and where it is decided what confirms it.
+//!
+//! ```text
+//!  a session's run ──┐
+//!  a peer's link ────┤                                      ┌─► nothing
+//!  the router ───────┼─► run, log and replicate it ─────────┼─► acknowledgements
+//!  a quorum round ───┘                                      └─► its group's commit
+//! ```
+//!
+//! The callers differ in how they have admitted the request, and in where its reply waits.
+
+use crate::common::batch::{AckWaiter, Batch, TakeReplyTo};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::slab::SlabKey;
+use crate::common::{ColdKeys, LocatedKey, Progress, RequestOutcome, VnodeRequest};
+use kvorum_coordinator::replica_set::ReplicaSet;
+use kvorum_coordinator::sloppy_quorum::Fallback;
+use kvorum_resp::reply::Reply;
+
+use super::multi_key::MultiKeyCommand;
+use super::quorum::QuorumCoordinator;
+use super::txn::LocalTxn;
+
+/// A request that may run on this node now.
+#[derive(Clone, Copy)]
+pub(super) struct AdmittedRequest<'r> {
+    pub(super) task: VnodeRequest<'r, 'r>,
+    pub(super) form: RequestForm<'r>,
+    /// How many nodes must have a write before it is acknowledged, and the contract's W.
+    pub(super) w: (u8, u8),
+    pub(super) fallbacks: &'r [Fallback],
+    /// The quorum operation that counts its acknowledgements, if not the batch.
+    pub(super) operation: Option<SlabKey>,
+}
+
+/// What the caller has found out about a request, and need not be looked up again.
+#[derive(Clone, Copy)]
+pub(super) enum RequestForm<'r> {
+    Unknown,
+    /// A command on one slot that runs under its lock.
+    Command,
+    MultiKey(&'r [LocatedKey<'r>]),
+    Txn(&'r LocalTxn<'r>),
+}
+
+/// What the reply to a request that has run must wait for, besides the WAL.
+#[derive(Clone, Copy)]
+pub(super) enum Confirmation<'c> {
+    Nothing,
+    /// Acknowledgements from the quorum-eligible ones of these replicas, which the bitmap selects.
+    Acks(u16, &'c ReplicaSet),
+    /// The commit of its group, or the delivery of what it has published.
+    Commit,
+}
+
+impl<'r> AdmittedRequest<'r> {
+    /// A request that needs neither fallback replicas nor a quorum round.
+    #[inline]
+    pub(super) fn new(task: VnodeRequest<'r, 'r>, form: RequestForm<'r>, w: (u8, u8)) -> Self {
+        AdmittedRequest { task, form, w, fallbacks: &[], operation: None }
+    }
+
+    /// Runs it, writes its reply and replicates its records. `Err` lists the cold keys that it
+    /// needs; nothing was changed or written.
+    // Each caller knows its form, so only one arm of the first match is left.
+    #[inline(always)]
+    pub(super) fn run<'c>(
+        self,
+        coordinator: &'c QuorumCoordinator,
+        batch: &mut Batch,
+        out: &mut Reply,
+    ) -> Result<Confirmation<'c>, ColdKeys> {
+        let AdmittedRequest { task, form, w: (w, _), fallbacks, operation } = self;
+        let (VnodeRequest { request, vnode }, local) = (task, &*coordinator.local);
+        match form {
+            RequestForm::Command if request.writes() => local.write_locked(batch, task, out),
+            RequestForm::Command => local.run_read(batch, task, out),
+            RequestForm::MultiKey(keys) => {
+                MultiKeyCommand::new(local, request, keys).run(batch, out)
+            }
+            RequestForm::Txn(txn) => txn.run(local, batch, out),
+            RequestForm::Unknown if request.writes() => local.run_locally(batch, task, out),
+            RequestForm::Unknown => local.read_locally(batch, task, out),
+        }?;
+        // The members are counted after the write, because a node may have joined meanwhile.
+        if request.writes() && !batch.records.ends.is_empty() && !local.is_single_node() {
+            if operation.is_some() || w > 1 || coordinator.cluster.routes.is_moving() {
+                let in_batch = AckWaiter::BatchWrite(batch.pending_writes.len());
+                let waiter = Some(operation.map_or(in_batch, AckWaiter::Quorum));
+                let (eligible, replicas) =
+                    coordinator.replicate(batch, vnode, fallbacks, waiter, w);
+                return Ok(Confirmation::Acks(eligible, replicas));
+            }
+            coordinator.replicate(batch, vnode, &[], None, 1);
+        }
+        Ok(match batch.holding.is_some() || !batch.txn_messages.is_empty() {
+            true => Confirmation::Commit,
+            false => Confirmation::Nothing,
+        })
+    }
+
+    /// The same for a request whose reply waits by itself, and not with those of a run.
+    pub(super) fn run_and_reply(
+        self,
+        coordinator: &QuorumCoordinator,
+        batch: &mut Batch,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> Result<RequestOutcome, ColdKeys> {
+        let mark = out.bytes.len();
+        let Confirmation::Acks(eligible, replicas) = self.run(coordinator, batch, out)? else {
+            // A group's gate holds whatever is replied behind it.
+            return Ok(coordinator.local.finish_reply(batch, mark, out, reply_to));
+        };
+        let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
+        out.bytes.truncate(mark);
+        let reply_to = coordinator.local.attach_publishes(batch, reply_to());
+        coordinator.await_acks(batch, (eligible, replicas), self.w, reply_to, reply);
+        Ok(RequestOutcome::Pending(Progress::RAN))
+    }
+}
