@@ -15,7 +15,6 @@ step scripts/lint.sh
 # The pages show private items, too, so links to them lead somewhere.
 RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' step cargo doc --quiet --locked --no-deps --document-private-items
 step scripts/licences.py
-step scripts/chaos.sh --self-test
 for script in scripts/*.sh .ci/run; do step bash -n "$script"; done
 [[ ${1-} != --quick ]] || exit 0
 # test.sh needs no benchmark program.

@@ -1,1 +1,1 @@
-"""Faults on real processes, load beside them, and judges of what came of it. See ../chaos.py."""
+"""Relays that can be cut, and a RESP codec, for the jobs and the benchmarks."""

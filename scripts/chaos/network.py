@@ -1,43 +1,14 @@
 """Where the nodes' packets go, and how to stop some of them without a word to anybody.
 
-`Namespaces`: each node has a network namespace of its own on a bridge; a split is a rule in each
-node that drops what comes from the other side. Nobody gets a reset, connections stay open and
-silent, and what TCP still holds is sent again after healing: like a broken switch. It needs the
-right to make namespaces; chaos.sh gives it in a namespace that ends with the script.
-
-`Relays`: without that right, each node dials its peers through a relay in this process, which
+`Relays`: each node dials its peers through a relay in this process, which
 stops passing bytes on during a split, and passes them on after it.
 
 `Loopback`: no splits, and nothing in between.
 """
 
 import asyncio
-import ipaddress
-import os
-import pathlib
 import random
 import socket
-import subprocess
-
-CLIENT_PORT = 6379
-PEER_PORT = 16379
-NET = ipaddress.ip_network("10.77.0.0/24")
-
-RULES = """
-table inet chaos {
-  set away { type ipv4_addr; }
-  chain incoming {
-    type filter hook input priority 0;
-    ip saddr @away drop
-  }
-}
-"""
-
-
-def run(*command, text=None):
-    done = subprocess.run(command, input=text, capture_output=True, text=True)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip() or done.stdout.strip()}")
 
 
 def free_ports(count):
@@ -53,79 +24,6 @@ def free_ports(count):
         if port not in found:
             found.append(port)
     return found
-
-
-class Namespaces:
-    """Made once a cluster; everything is gone with `close`, or with the namespace around it."""
-
-    name = "network namespaces, splits drop packets (nftables)"
-    can_split = True
-
-    def __init__(self, nodes):
-        self.nodes = nodes
-        self.prefix_name = f"kvchaos{os.getpid()}"
-        self.made = []
-
-    async def open(self):
-        run("ip", "link", "set", "lo", "up")
-        run("ip", "link", "add", "kvchaos", "type", "bridge")
-        self.made.append(("ip", "link", "del", "kvchaos"))
-        run("ip", "addr", "add", f"{NET[254]}/24", "dev", "kvchaos")
-        run("ip", "link", "set", "kvchaos", "up")
-        for node in range(1, self.nodes + 1):
-            space, link = self.space(node), self.link(node)
-            run("ip", "netns", "add", space)
-            self.made.append(("ip", "netns", "del", space))
-            run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", space)
-            # A namespace goes some time after its last process; its link would stay as long.
-            self.made.append(("ip", "link", "del", link))
-            run("ip", "link", "set", link, "master", "kvchaos", "up")
-            run("ip", "-n", space, "addr", "add", f"{NET[node]}/24", "dev", "eth0")
-            run("ip", "-n", space, "link", "set", "eth0", "up")
-            run("ip", "-n", space, "link", "set", "lo", "up")
-            run(*self.prefix(node), "nft", "-f", "-", text=RULES)
-
-    def space(self, node):
-        return f"{self.prefix_name}-{node}"
-
-    def link(self, node):
-        return f"kvchaos{node}"
-
-    def prefix(self, node):
-        """What a command must begin with to run where `node` lives."""
-        return ["nsenter", f"--net=/run/netns/{self.space(node)}", "--"]
-
-    def bind(self, node):
-        return str(NET[node]), CLIENT_PORT, PEER_PORT
-
-    def address(self, node):
-        """Where clients find a node: they are on the bridge itself, and never cut off."""
-        return str(NET[node]), CLIENT_PORT
-
-    def members(self, _):
-        every = range(1, self.nodes + 1)
-        return ",".join(f"{i}={NET[i]}:{CLIENT_PORT}@{PEER_PORT}" for i in every)
-
-    async def cut(self, pairs):
-        """Drops from now on what passes from a to b for each pair (a, b); all else passes."""
-        for node in range(1, self.nodes + 1):
-            away = ", ".join(str(NET[a]) for a, b in pairs if b == node)
-            rule = "flush set inet chaos away\n"
-            if away:
-                rule += f"add element inet chaos away {{ {away} }}\n"
-            run(*self.prefix(node), "nft", "-f", "-", text=rule)
-
-    def received_bytes(self, node):
-        """Bytes that reached a node's network card, those a rule then drops included."""
-        # /sys may still be that of the namespace outside.
-        lines = pathlib.Path("/proc/net/dev").read_text().splitlines()
-        line = next(line for line in lines if line.strip().startswith(f"{self.link(node)}:"))
-        return int(line.partition(":")[2].split()[8])
-
-    async def close(self):
-        for command in reversed(self.made):
-            subprocess.run(command, capture_output=True)
-        self.made = []
 
 
 class Loopback:
@@ -275,11 +173,3 @@ def between(*sides):
     return [
         (a, b) for one in sides for other in sides if one is not other for a in one for b in other
     ]
-
-
-def best(nodes, wish=None):
-    """The network that this process may make; `wish` names one."""
-    kinds = {"namespaces": Namespaces, "relays": Relays, "loopback": Loopback}
-    if wish:
-        return kinds[wish](nodes)
-    return (Namespaces if os.environ.get("KVORUM_CHAOS_NAMESPACES") else Relays)(nodes)

@@ -10,6 +10,7 @@ from bench.subjects import (
     cache,
     etcd,
     failover,
+    healing,
     holds,
     large,
     linear,
@@ -63,6 +64,8 @@ SUBJECTS = {
     "shards": Subject(shards.run, "redis-benchmark wait_load replay_load"),
     "etcd": Subject(etcd.run, "redis-benchmark etcd etcdctl h2load"),
     "failover": Subject(failover.run, ""),
+    "detection": Subject(healing.detection, "redis-benchmark"),
+    "pressure": Subject(healing.pressure, ""),
     "security": Subject(
         security.run, "valkey redis-benchmark openssl", hidden_in_docs=[PER_SECOND]
     ),

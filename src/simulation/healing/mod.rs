@@ -8,9 +8,6 @@
 //! | `tombstone_gc` | tombstones are purged, even while a member is away; deleted keys never return |
 //! | `partitioned_migration` | writes of a partitioned replica survive a migration of its vnodes |
 //! | `failure_detection` | a silent node is suspected, and readmitted when it responds |
-//!
-//! These are short versions of the scenarios that `scripts/chaos.sh` runs at length, under load and
-//! with packet loss.
 
 mod catch_up;
 mod failure_detection;

@@ -81,7 +81,8 @@ impl Testbed {
         Testbed {
             machine_library: launch.uses_machines.then(|| machine::compile_library(dir.path())),
             has_volumes: launch.conditions.is_some(),
-            network: Arc::default(),
+            // TCP's backoff would count against the time in which writes must resume.
+            network: Arc::new(Network::new(launch.conditions.is_none() && !launch.uses_machines)),
             hosts: BTreeMap::new(),
             dir,
         }

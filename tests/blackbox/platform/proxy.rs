@@ -12,6 +12,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use socket2::{SockFilter, SockRef};
+
 use crate::harness::nodes::WAN_ROUND_TRIP;
 
 use super::{Cut, Edge};
@@ -25,6 +27,9 @@ const NODE_ID_PREFIX: &str = "from-n";
 
 /// How many reads a slow link has in flight, like a TCP window.
 const WINDOW_READS: usize = 256;
+
+/// A BPF program that accepts no byte of any packet.
+const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
 
 #[derive(Debug, Default)]
 struct State {
@@ -61,9 +66,15 @@ impl State {
 pub(super) struct Network {
     state: Mutex<State>,
     changed: Condvar,
+    /// Whether a stall also drops packets, so that the sender's TCP gets no ACK and backs off.
+    drops_packets: bool,
 }
 
 impl Network {
+    pub(super) fn new(drops_packets: bool) -> Network {
+        Network { drops_packets, ..Network::default() }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no proxy panics")
     }
@@ -86,6 +97,11 @@ impl Network {
         state.cuts = cuts;
         for (_, ends) in state.connections.values().filter(|(edge, _)| state.is_reset(*edge)) {
             ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
+        }
+        for &((from, to), ref ends) in state.connections.values().filter(|_| self.drops_packets) {
+            for (edge, end) in [(from, to), (to, from)].iter().zip(ends) {
+                set_dropping(end, state.cuts.get(edge) == Some(&Cut::Stall));
+            }
         }
         self.changed.notify_all();
     }
@@ -154,6 +170,15 @@ impl Network {
     }
 }
 
+/// Has the kernel drop the packets for a socket before TCP sees them, or ends that.
+fn set_dropping(socket: &TcpStream, drops: bool) {
+    match drops {
+        true => SockRef::from(socket).attach_filter(&DROP_ALL).expect("the filter is valid"),
+        // It may have none.
+        false => _ = SockRef::from(socket).detach_filter(),
+    }
+}
+
 /// Returns the id of the node that has connected, and the bytes that were read to learn it.
 fn read_hello(initiator: &mut TcpStream) -> io::Result<(usize, Vec<u8>)> {
     let mut hello = vec![0; NODE_ID_OFFSET + 2];
@@ -209,4 +234,19 @@ impl Drop for Proxy {
             self.acceptor.take().map(JoinHandle::join);
         }
     }
+}
+
+#[test]
+fn dropped_packets_arrive_only_when_they_are_sent_again() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (mut receiver, mut byte) = (listener.accept().unwrap().0, [0]);
+    set_dropping(&receiver, true);
+    sender.write_all(b"x").unwrap();
+    receiver.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    assert_eq!(receiver.read(&mut byte).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    set_dropping(&receiver, false);
+    receiver.set_read_timeout(Some(crate::harness::WITHIN)).unwrap();
+    receiver.read_exact(&mut byte).unwrap();
+    assert_eq!(&byte, b"x");
 }
