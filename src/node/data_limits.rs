@@ -133,10 +133,10 @@ impl DataLimiter {
 
     /// Evicts for the peers that ask for it. Groups do so in their own tasks, which may be idle.
     pub(crate) async fn evict_for_full_peers(&self, batch: &mut Batch) {
-        let Executor { coordinator, groups, .. } = &*self.executor;
-        if let Some(excess) = coordinator.poll_peer_excess(&self.cluster) {
+        let (scheduler, groups) = (&self.executor.router.scheduler, &self.executor.groups);
+        if let Some(excess) = scheduler.poll_peer_excess() {
             for step in excess.steps() {
-                coordinator.evict_for_peers(batch, &step);
+                scheduler.evict_for_peers(batch, &step);
                 // An eviction that is not committed is repeated after a restart.
                 let _ = self.executor.commit_batch(batch).await;
                 yield_now().await;
@@ -152,18 +152,22 @@ impl DataLimiter {
     /// Whether this node evicts from some stores, and none of them has a victim.
     fn is_out_of_victims(&self) -> bool {
         let coordinates =
-            self.cluster.vnodes().any(|vnode| self.executor.coordinator.evicts_from(vnode));
+            self.cluster.vnodes().any(|vnode| self.executor.router.scheduler.evicts_from(vnode));
         let led = self.executor.groups.all().into_iter();
-        let led = led.filter(|it| it.route() == GroupRoute::Serve).filter_map(|it| it.executor());
-        let mut all = coordinates.then(|| self.executor.clone()).into_iter().chain(led).peekable();
-        all.peek().is_some() && all.all(|executor| executor.engine.store.is_out_of_victims())
+        let led = led.filter(|it| it.route() == GroupRoute::Serve).filter_map(|it| it.scheduler());
+        let mut all = coordinates
+            .then(|| self.executor.router.scheduler.clone())
+            .into_iter()
+            .chain(led)
+            .peekable();
+        all.peek().is_some() && all.all(|it| it.engine.store.is_out_of_victims())
     }
 
     /// The part of the node's excess that each store evicts. The shards divide it by their sizes,
     /// or each would evict all of it, and some would run empty.
     fn eviction_parts(&self, stores: &[&Arc<Store>], sizes: &[StoreSize]) -> Vec<f64> {
         let shards = self.executor.groups.all().into_iter().filter(|it| it.spec.shard.is_some());
-        let shards: Vec<_> = shards.filter_map(|shard| shard.executor()).collect();
+        let shards: Vec<_> = shards.filter_map(|shard| shard.scheduler()).collect();
         let size_of_shard = |(store, size): (&&Arc<Store>, &StoreSize)| {
             shards.iter().any(|it| Arc::ptr_eq(it.engine.store(), store)).then_some(size.log as f64)
         };
@@ -194,7 +198,10 @@ impl DataLimiter {
         let is_main = |vnode: &VnodeId| vnode.0 < topology.main_vnodes();
         let stored = topology.vnodes_of(self.cluster.id()).filter(is_main);
         let of = |vnode| {
-            (self.engine.store.counts(vnode).stored, self.executor.coordinator.evicts_from(vnode))
+            (
+                self.engine.store.counts(vnode).stored,
+                self.executor.router.scheduler.evicts_from(vnode),
+            )
         };
         head_start(&stored.map(of).collect::<Vec<_>>())
     }

@@ -414,7 +414,7 @@ impl Node {
         if !batch.slow.is_empty() {
             self.executor.local.report_slow(batch, &RequestOrigin::Session(replies.clone()));
         }
-        self.executor.router.serve_blocked_clients(batch);
+        self.executor.router.scheduler.serve_blocked_clients(batch);
         outcome
     }
 

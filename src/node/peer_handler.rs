@@ -278,14 +278,14 @@ impl PeerHandler for NodePeerHandler {
                     break;
                 }
                 node.handle_message(reader, index, message, *number);
-                node.executor.router.serve_blocked_clients(&mut reader.batch);
+                node.executor.router.scheduler.serve_blocked_clients(&mut reader.batch);
             }
         }
         let waited =
             node.executor.receiver.retry_waiting_records(&mut reader.batch, index, &reader.waiting);
         if !waited.is_empty() {
             reader.must_ack = true;
-            node.executor.router.serve_blocked_clients(&mut reader.batch);
+            node.executor.router.scheduler.serve_blocked_clients(&mut reader.batch);
             if reader.waiting.lock().take_caught_up() {
                 node.repair.on_stream_caught_up(index);
             }

@@ -69,8 +69,8 @@ pub(super) fn record_report(executor: &Executor, reads: &[u8], now: UnixMs) {
         let vnode = VnodeId(u16::from_le_bytes([low, high]));
         if vnode.0 < executor.cluster.routes.vnodes() {
             let group =
-                groups.entry(vnode).or_insert_with(|| executor.groups.of_vnode(vnode)?.executor());
-            let store = &group.as_deref().unwrap_or(executor).engine.store;
+                groups.entry(vnode).or_insert_with(|| executor.groups.of_vnode(vnode)?.scheduler());
+            let store = &group.as_deref().unwrap_or(&executor.router.scheduler).engine.store;
             store.record_reported_read(u64::from_le_bytes(*hash), now);
         }
     }

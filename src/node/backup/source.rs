@@ -192,7 +192,7 @@ impl Backups {
         let names = key.stored_names(self);
         let (me, vnode) = (self.cluster.id(), self.cluster.vnode_of(&names[0]));
         let store = match self.executor.groups.of_vnode(vnode) {
-            Some(group) => group.executor().map(|executor| executor.engine.store.clone()),
+            Some(group) => group.scheduler().map(|it| it.engine.store.clone()),
             None => (!self.engine.is_loading()).then(|| self.engine.store.clone()),
         };
         let store = store.ok_or_else(|| format!("TRYAGAIN {me} is loading its log"))?;

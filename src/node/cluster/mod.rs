@@ -27,7 +27,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::common::clock;
 use crate::common::options::Options;
-use crate::engine::Engine;
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{MemberIndex, NodeId, Slot, VnodeId};
 use kvorum_command::spec::keyspec::KeyPositions;
@@ -137,16 +136,6 @@ impl Cluster {
             topology_requested_at: AtomicU64::new(0),
             leader_changes: AtomicU64::new(0),
         }
-    }
-
-    /// Creates the view by which a `linear` group's leader runs commands. Its only member is
-    /// always up, because Raft decides when the leader may serve.
-    pub(super) fn of_group(options: &Options, engine: &Engine, metrics: &Arc<Metrics>) -> Cluster {
-        let cluster = Cluster::new(options, &engine.node_state, metrics);
-        cluster.routes.set_reachability(cluster.routes.me(), Reachability::Up);
-        cluster.unsettled.clear();
-        cluster.mark_only_replicas(engine);
-        cluster
     }
 
     /// This node's id.

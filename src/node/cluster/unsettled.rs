@@ -179,11 +179,6 @@ impl UnsettledVnodes {
         })
     }
 
-    /// Marks all vnodes as settled, for a store that anti-entropy does not repair.
-    pub(super) fn clear(&self) {
-        self.vnodes.iter().for_each(|vnode| vnode.store(false, Ordering::Release));
-    }
-
     /// Runs `read` under the lock. It must not take any other lock.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&PendingSync) -> T) -> T {
         read(&self.pending.lock())

@@ -206,7 +206,7 @@ pub(super) async fn drive_group(
     if state.is_on_copy || !must_sync && state != ReplicaState::default() {
         driver.apply_all(vec![Effect::Persist(state)]).await;
     }
-    driver.follow_topology();
+    driver.update_plan();
     driver.reload(Effect::Reload(Keep::All));
     driver.run().await;
     driver.close().await;
@@ -299,7 +299,7 @@ impl GroupDriver {
         let time = self
             .store
             .as_ref()
-            .map_or(UnixMs(0), |store| store.executor.engine.store.clamp_now(UnixMs(0)));
+            .map_or(UnixMs(0), |store| store.scheduler.engine.store.clamp_now(UnixMs(0)));
         let is_tick = now.0 >= self.next_tick_at;
         // First, because an idle member has not looked for a while.
         if is_tick {
@@ -364,15 +364,15 @@ impl GroupDriver {
                 self.feed(now, |replica, env| replica.on_connected(node, env))
             }
             GroupEvent::Refused(node) => self.replica.on_not_leading(node, now.0),
-            GroupEvent::Topology => self.follow_topology(),
+            GroupEvent::Topology => self.update_plan(),
             GroupEvent::DataLoss => self.feed(now, Replica::on_data_loss),
             GroupEvent::Loaded(loaded, store) => {
                 (self.store, self.loading, self.progress) = (store, None, (0, 0));
                 self.handle
                     .loader
                     .group
-                    .set_executor(self.store.as_ref().map(|store| store.executor.clone()));
-                self.follow_topology();
+                    .set_scheduler(self.store.as_ref().map(|store| store.scheduler.clone()));
+                self.update_plan();
                 self.replica.on_loaded(loaded, now.0);
             }
             GroupEvent::Stored(to, term, Some((stored, next))) => {
@@ -392,23 +392,24 @@ impl GroupDriver {
             GroupEvent::Recover(answer) => _ = answer.send(self.feed(now, Replica::recover)),
             GroupEvent::ReadReplica(vnodes, answer) => {
                 let is_down = self.replica.route(now.0) == GroupRoute::Down;
-                if let Some(GroupStore { executor, .. }) = self.store.as_ref().filter(|_| is_down) {
-                    let _one = executor.local.lock_exclusive_if_multi(&vnodes);
-                    let _ = answer.send(PointInTime::begin(&executor.engine.store, &vnodes, now.1));
+                if let Some(GroupStore { scheduler, .. }) = self.store.as_ref().filter(|_| is_down)
+                {
+                    let _one = scheduler.local.lock_exclusive_if_multi(&vnodes);
+                    let _ =
+                        answer.send(PointInTime::begin(&scheduler.engine.store, &vnodes, now.1));
                 }
             }
             GroupEvent::Copy(..) | GroupEvent::Stop => {}
         }
     }
 
-    fn follow_topology(&mut self) {
+    fn update_plan(&mut self) {
         let StoreLoader { node, group, .. } = &self.handle.loader;
         let topology = node.cluster.topology();
         let members = topology.members().iter().map(|member| member.node).collect();
         self.replica.set_plan(members, topology.planned_replicas(&group.spec));
         self.replica.set_barred(topology.barred_members(&group.spec));
         self.replica.set_leader_ranks(topology.leader_ranks(&group.spec));
-        self.store.iter().for_each(|store| store.executor.local.follow_topology(&topology));
     }
 
     fn offer_copy(&mut self, to: NodeId, term: Term, now: (MonotonicMs, UnixMs)) {
@@ -458,7 +459,7 @@ impl GroupDriver {
         }
         if let Some(store) = &self.store {
             // A follower may get no entry after its limit was lowered.
-            let keys = &store.executor.engine.store;
+            let keys = &store.scheduler.engine.store;
             let spilled = keys.spilled_count();
             keys.spill_if_needed(UnixMs(0));
             if keys.spilled_count() != spilled {
@@ -468,7 +469,7 @@ impl GroupDriver {
             if end >= due_end || is_active && now.0 >= due_at {
                 self.compaction_due =
                     (now.0.next_tick(COMPACTION_CHECK_MS), end + COMPACTION_CHECK_BYTES);
-                store.executor.engine.wake_compaction();
+                store.scheduler.engine.wake_compaction();
             }
             // Seal copies soon, also so that few of them are read back as part of the next entry.
             self.feed(now, |replica, env| replica.request_stable(end, env));
@@ -482,7 +483,7 @@ impl GroupDriver {
         view.update(self.handle.loader.options.node, &self.replica, now);
         let leading = self.store.as_ref().filter(|_| view.role == "leader");
         view.requests = leading
-            .and_then(|store| store.executor.local.txns())
+            .and_then(|store| store.scheduler.local.txns())
             .map(|it| it.counts())
             .unwrap_or_default();
         self.handle.loader.group.is_stalled.store(view.is_stalled, Ordering::Relaxed);
@@ -584,7 +585,7 @@ impl GroupDriver {
 
     fn reload(&mut self, effect: Effect) {
         let (handle, store) = (self.handle.clone(), self.store.take());
-        handle.loader.group.set_executor(None);
+        handle.loader.group.set_scheduler(None);
         self.read_until.clear();
         self.loading = Some(spawn(async move {
             let loader = handle.loader.clone();
@@ -639,7 +640,7 @@ impl GroupDriver {
         self.feed((self.links.clock.now(), clock::now()), Replica::shut_down);
         self.take_inputs();
         self.release();
-        group.set_executor(None);
+        group.set_scheduler(None);
         // A WAL that is still being read stays as a crash would leave it.
         let (Some(store), None) = (self.store.take(), self.loading) else { return };
         let (loader, state) = (self.handle.loader.clone(), self.state);

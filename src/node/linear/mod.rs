@@ -116,10 +116,6 @@ impl LinearService {
         let topology = self.executor.cluster.topology();
         for (id, driver) in drivers.iter() {
             driver.post(GroupEvent::Topology);
-            // Requests for a prefix that is being closed must stop at once.
-            if let Some(executor) = driver.loader.group.executor() {
-                executor.local.follow_topology(&topology);
-            }
             tasks.entry(*id).or_insert_with(|| {
                 spawn(upkeep::keep_up(driver.clone(), self.links.clone()));
                 spawn(drive_group(driver.clone(), self.links.clone(), self.is_on_copy))

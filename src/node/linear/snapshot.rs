@@ -24,11 +24,12 @@ impl LinearService {
 fn add_replica(StoreLoader { node, group, files, .. }: &StoreLoader, dir: &Path) -> io::Result<()> {
     let (copy, deadline) = (GroupFiles::new(dir, group.spec.id), Instant::now() + LOAD_WAIT_MAX);
     while Instant::now() < deadline {
-        match group.executor() {
-            Some(executor) => {
-                let written = copy.write_snapshot(files, |log| executor.engine.snapshot_group(log));
+        match group.scheduler() {
+            Some(scheduler) => {
+                let written =
+                    copy.write_snapshot(files, |log| scheduler.engine.snapshot_group(log));
                 // A reload may have truncated the WAL while it was being copied.
-                if node.engine.is_attached(&executor.engine) {
+                if node.engine.is_attached(&scheduler.engine) {
                     return written;
                 }
                 copy.remove_all()?;

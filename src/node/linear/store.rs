@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 
-use crate::cluster::Cluster;
 use crate::common::held_output::CommandGate;
 use crate::common::options::Options;
 use crate::engine::Engine;
 use crate::request::Executor;
 use crate::request::group::LinearGroup;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::fsync::FsyncPolicy;
 use kvorum_base::id::{Actor, Boot, NodeId};
 use kvorum_base::time::Hlc;
@@ -48,7 +48,7 @@ const RETAINED_SIZE_MIN: u64 = 512 << 20;
 /// A loaded replica.
 #[derive(Clone)]
 pub(super) struct GroupStore {
-    pub(super) executor: Arc<Executor>,
+    pub(super) scheduler: Arc<Scheduler>,
     pub(super) log: Arc<Log>,
     pub(super) gate: Arc<CommandGate>,
     vnodes: std::ops::Range<u16>,
@@ -67,7 +67,7 @@ impl GroupStore {
 
     /// Whether the WAL retains too much, on a `node` that has it attached.
     pub(super) fn is_too_large(&self, node: &Engine) -> bool {
-        let store = &self.executor.engine.store;
+        let store = &self.scheduler.engine.store;
         let size_min = COMPACTED_SIZE_MIN.min(store.disk_per_lane() / 4);
         let compacted = (store.stored(|_| true) * 5 / 2).max(size_min);
         let retained = self.log.lane_bytes(0).saturating_sub(compacted);
@@ -94,7 +94,7 @@ impl Lane for GroupLane<'_> {
         // The clock of a new term starts at the last seal's limit. No client has seen the later
         // times of an earlier term, and keys would expire early by them.
         if std::mem::replace(&mut store.served_term, term) != term {
-            store.executor.engine.store.reset_time();
+            store.scheduler.engine.store.reset_time();
         }
         store.gate.open(term);
     }
@@ -104,7 +104,7 @@ impl Lane for GroupLane<'_> {
     }
 
     fn has_parked_commands(&self) -> bool {
-        self.0.as_ref().is_some_and(|store| store.executor.local.has_parked_requests())
+        self.0.as_ref().is_some_and(|store| store.scheduler.local.has_parked_requests())
     }
 
     fn open_size(&self) -> usize {
@@ -124,7 +124,7 @@ impl Lane for GroupLane<'_> {
 
     fn append(&mut self, frames: &[u8], seal: &Seal) -> Option<LanePosition> {
         let store = self.0.as_ref()?;
-        if let Err(why) = store.executor.engine.store.apply_entry(frames, &store.vnodes) {
+        if let Err(why) = store.scheduler.engine.store.apply_entry(frames, &store.vnodes) {
             error!(index = seal.id.index.0, %why, "cannot apply an entry of the leader; reloading");
             return None;
         }
@@ -160,8 +160,8 @@ impl StoreLoader {
 
     /// Stops a store. Commands that still run on it change no file.
     pub(super) fn close(&self, store: &GroupStore) -> bool {
-        self.node.engine.detach(&store.executor.engine);
-        let closed = store.executor.engine.close();
+        self.node.engine.detach(&store.scheduler.engine);
+        let closed = store.scheduler.engine.close();
         closed.inspect_err(|why| warn!(%why, "a group's WAL was not closed cleanly")).is_ok()
     }
 
@@ -221,23 +221,23 @@ impl StoreLoader {
         let base = find_seal(&log, base_index(&first, &last))?
             .ok_or_else(|| corrupt("a seal is missing"))?;
         let (stored, _) = read_entries(&log, base, usize::MAX)?;
-        let executor = self.build_executor(&log);
-        self.node.engine.attach(&executor.engine);
-        let loaded = executor.engine.load_group(AFTER_POWER_CUT, accepts_damage);
-        loaded.inspect_err(|_| self.node.engine.detach(&executor.engine))?;
+        let scheduler = self.build_scheduler(&log);
+        self.node.engine.attach(&scheduler.engine);
+        let loaded = scheduler.engine.load_group(AFTER_POWER_CUT, accepts_damage);
+        loaded.inspect_err(|_| self.node.engine.detach(&scheduler.engine))?;
         info!(
             group = self.group.spec.id.0,
             term = last.id.term.0,
             index = last.id.index.0,
             "loaded a linear group"
         );
-        let gate = executor.local.scope.as_ref().expect("the executor of a group").gate.clone();
+        let gate = scheduler.local.scope.as_ref().expect("the scheduler of a group").gate.clone();
         let vnodes = self.group.spec.vnodes.clone();
-        let store = GroupStore { executor, log, gate, vnodes, served_term: Term(0) };
+        let store = GroupStore { scheduler, log, gate, vnodes, served_term: Term(0) };
         Ok((LoadedLane::Entries(stored, end), Some(store)))
     }
 
-    fn build_executor(&self, log: &Arc<Log>) -> Arc<Executor> {
+    fn build_scheduler(&self, log: &Arc<Log>) -> Arc<Scheduler> {
         let (node, metrics) = (&self.node.engine, &self.node.metrics);
         let store =
             Store::with_log(self.options.topology.main_vnodes(), node.store.seed(), log.clone());
@@ -245,13 +245,10 @@ impl StoreLoader {
         let (log, node_state) = (Some(log.clone()), node.node_state.clone());
         let engine =
             Engine::new(store, log, node_state, GROUP_ACTOR, self.options.segment_size, metrics);
-        let options = Options {
-            topology: self.node.cluster.topology().restricted_to(self.options.node),
-            transition_contract: None,
-            moved_members: Default::default(),
-            ..(*self.options).clone()
-        };
-        let cluster = Arc::new(Cluster::of_group(&options, &engine, metrics));
-        self.node.for_group(&self.group, &Arc::new(engine), &cluster)
+        // Raft replicates its WAL, so it keeps no records or tombstones for peers.
+        engine.store.set_members([self.options.node].into_iter().collect());
+        engine.store.set_single_node(true);
+        engine.vnodes().for_each(|vnode| engine.store.set_only_replica(vnode, true));
+        self.node.for_group(&self.group, &Arc::new(engine))
     }
 }

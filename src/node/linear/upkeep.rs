@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::common::batch::Batch;
-use crate::request::Executor;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::time::UnixMs;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_runtime::task::yield_now;
@@ -32,10 +32,11 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     loop {
         let is_stopped =
             handle.is_stopped.load(Ordering::Acquire) && group.route() == GroupRoute::Down;
-        let term = group.executor().and_then(|executor| executor.local.scope.as_ref()?.gate.term());
+        let term =
+            group.scheduler().and_then(|scheduler| scheduler.local.scope.as_ref()?.gate.term());
         node.begin(&mut batch);
         if group.lock_waiters.any() {
-            node.router.serve_lock_waiters(&mut batch, group);
+            group.serve_lock_waiters(&mut batch);
         }
         // Their keys may change elsewhere from now on.
         if std::mem::replace(&mut served_term, term) != term
@@ -70,27 +71,28 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             evict_for_peers(&handle.loader, &mut batch);
             node.finish_overdue(group, now);
         }
-        let has_work = |executor: Arc<Executor>| {
+        let has_work = |scheduler: Arc<Scheduler>| {
             route == GroupRoute::Serve
-                && (executor.local.has_expiry_within(IDLE_TICK_MS)
+                && (scheduler.local.has_expiry_within(IDLE_TICK_MS)
                     || group.blocked.has_claim_timers()
-                    || executor.local.txns().is_some_and(|txns| txns.counts().open > 0))
+                    || scheduler.local.txns().is_some_and(|txns| txns.counts().open > 0))
         };
         let is_idle = group.is_idle.load(Ordering::Relaxed)
             && !group.queue.is_active()
             && !group.as_home.has_finished()
-            && !group.executor().is_some_and(has_work);
+            && !group.scheduler().is_some_and(has_work);
         let until = links.clock.now().next_tick(if is_idle { IDLE_TICK_MS } else { TICK_MS });
         let _ = timeout_at(group.inbox.clock.instant_of(until), group.queue.wake.notified()).await;
     }
 }
 
 async fn delete_due_keys(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch) {
-    let Some(executor) = group.executor() else { return };
+    let Some(scheduler) = group.scheduler() else { return };
     let (until, mut vnodes) = (Instant::now() + EXPIRY_WORK_MAX, group.spec.vnodes.clone());
     if matches!(group.route(), GroupRoute::Forward(_)) {
-        let newest_write: UnixMs = executor.engine.store.ceiling().ms();
-        while executor.local.expire_as_follower(newest_write, &mut vnodes) && Instant::now() < until
+        let newest_write: UnixMs = scheduler.engine.store.ceiling().ms();
+        while scheduler.local.expire_as_follower(newest_write, &mut vnodes)
+            && Instant::now() < until
         {
             yield_now().await;
         }
@@ -98,8 +100,8 @@ async fn delete_due_keys(StoreLoader { node, group, .. }: &StoreLoader, batch: &
     }
     while group.route() == GroupRoute::Serve && Instant::now() < until {
         node.begin(batch);
-        let has_more = executor.router.expire_as_leader(batch, &mut vnodes);
-        let has_evicted = executor.router.evict_backlog_as_leader(batch);
+        let has_more = scheduler.expire_as_leader(batch, &mut vnodes);
+        let has_evicted = scheduler.evict_backlog_as_leader(batch);
         node.coordinator.flush(batch);
         if has_more != Some(true) && !has_evicted {
             return;
@@ -109,8 +111,8 @@ async fn delete_due_keys(StoreLoader { node, group, .. }: &StoreLoader, batch: &
 }
 
 fn evict_for_peers(StoreLoader { node, group, .. }: &StoreLoader, batch: &mut Batch) {
-    let Some(executor) = group.executor() else { return };
+    let Some(scheduler) = group.scheduler() else { return };
     node.begin(batch);
-    executor.router.evict_as_leader(batch, &node.cluster);
+    scheduler.evict_as_leader(batch);
     node.coordinator.flush(batch);
 }

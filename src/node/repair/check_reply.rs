@@ -49,7 +49,7 @@ impl IncomingCheck<'_> {
         let mut payload = BytesMut::new();
         let seen = engine.store.read(vnode, batch.now, |keys| {
             // The coordinator evicts, and a peer of an earlier release does not report its reads.
-            keys.record_remote_read(key, || repair.executor.coordinator.evicts_from(vnode));
+            keys.record_remote_read(key, || repair.executor.router.scheduler.evicts_from(vnode));
             keys.read_summary(key)
         });
         let has_purged =

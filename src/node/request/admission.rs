@@ -2,14 +2,17 @@
 //! which quorum.
 //!
 //! Invariant: no request runs on its coordinator without [`QuorumCoordinator::admit`], its own or
-//! that of a [permit](super::permit) that covers it.
+//! that of a [permit](super::permit) that covers it. A group has [`Scheduler::admit_in_group`].
 
+use super::local::LocalExecutor;
 use super::run_detached;
 use crate::cluster::active_contracts::has_unnamed_keys;
 use crate::common::OwnedRequest;
+use crate::common::VnodeRequest;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::{Request, RequestOutcome, reply_error};
 use crate::engine::WriteError;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
@@ -36,6 +39,18 @@ pub(super) enum Rejection {
     Write(WriteError),
 }
 
+impl Rejection {
+    /// All transactions count as writes, but one that only reads needs neither a write quorum nor a
+    /// writable disk.
+    pub(super) fn spares(&self, request: &Request<'_>) -> bool {
+        matches!(
+            self,
+            Rejection::Routing(AdmissionError::NoQuorum(_))
+                | Rejection::Write(WriteError::Misconf(_))
+        ) && is_read_only_txn(request)
+    }
+}
+
 impl QuorumCoordinator {
     /// Decides whether a request that is routed to this node may run, and plans its quorum. May be
     /// repeated, and changes no data.
@@ -48,8 +63,8 @@ impl QuorumCoordinator {
         self.admit_as(request, request.writes(), vnode, now)
     }
 
-    /// Reconsiders a `rejection`. All transactions count as writes, but one that only reads needs
-    /// neither a write quorum nor a writable disk. Its plan must not serve for a permit.
+    /// Reconsiders a `rejection` for a transaction that only reads. Its plan must not serve for a
+    /// permit.
     #[cold]
     pub(super) fn admit_read_only(
         &self,
@@ -58,12 +73,7 @@ impl QuorumCoordinator {
         now: UnixMs,
         rejection: Rejection,
     ) -> Result<QuorumPlan, Rejection> {
-        let concerns_writes = matches!(
-            rejection,
-            Rejection::Routing(AdmissionError::NoQuorum(_))
-                | Rejection::Write(WriteError::Misconf(_))
-        );
-        if !concerns_writes || !is_read_only_txn(request) {
+        if !rejection.spares(request) {
             return Err(rejection);
         }
         let plan = self.admit_as(request, false, vnode, now)?;
@@ -80,24 +90,17 @@ impl QuorumCoordinator {
         if self.cluster.has_moving_key(request) {
             return Err(Rejection::Routing(AdmissionError::PrefixMoving));
         }
-        // Only a group's own executor runs its commands.
+        // Only a group's own scheduler runs its commands.
         if self.groups.contains(vnode) {
             return Err(Rejection::Routing(AdmissionError::CoordinatorChanging));
         }
-        let mut last = vnode;
-        let is_damaged = |vnode| {
-            last = vnode;
-            self.engine.damaged.contains(vnode)
-        };
-        if self.engine.damaged.any() && self.engine.any_vnode(request, vnode, is_damaged) {
-            return Err(Rejection::DataLoss(last));
-        }
+        self.local.check_damage(request, vnode)?;
         let admission = self.cluster.admission_for(request);
         if writes {
             if !admission.can_store(vnode) {
                 return Err(Rejection::Routing(AdmissionError::HintsFull));
             }
-            if let Some(error) = self.write_error(request, vnode, now) {
+            if let Some(error) = self.local.write_error(request, vnode, now) {
                 return Err(Rejection::Write(error));
             }
         }
@@ -172,26 +175,9 @@ impl QuorumCoordinator {
             .map_err(|why| Rejection::Write(WriteError::Misconf(why.to_string())))
     }
 
-    /// Why the local engine does not take a write, if it does not.
-    #[inline]
-    fn write_error(
-        &self,
-        request: &Request<'_>,
-        vnode: VnodeId,
-        now: UnixMs,
-    ) -> Option<WriteError> {
-        let error = self.engine.peek_write_error(request.spec.flags, now);
-        error
-            .or_else(|| self.engine.is_too_large(request, vnode, now).then_some(WriteError::Oom))
-            .or_else(|| self.engine.space_error(vnode, request.writes().then(|| request.size())?))
-    }
-
-    /// Whether a write must wait for the replication streams. A group does not use them.
+    /// Whether a write must wait for the replication streams.
     pub(super) fn must_throttle_write(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
-        self.local.scope.is_none()
-            && self
-                .replication
-                .must_throttle_write(vnode, || self.engine.write_size(request, vnode))
+        self.replication.must_throttle_write(vnode, || self.engine.write_size(request, vnode))
     }
 
     /// Replies with the reason for a rejection, and counts it.
@@ -254,6 +240,50 @@ impl QuorumCoordinator {
     pub(super) fn cluster_down(&self, out: &mut Reply, text: &str) -> RequestOutcome {
         self.metrics.clusterdown.bump();
         reply_error(out, text)
+    }
+}
+
+impl Scheduler {
+    /// Decides whether a request may run in a group. Raft takes the place of routes and quorums.
+    pub(super) fn admit_in_group(
+        &self,
+        VnodeRequest { request, vnode }: VnodeRequest<'_, '_>,
+        now: UnixMs,
+    ) -> Result<(), Rejection> {
+        if self.cluster.has_moving_key(request) {
+            return Err(Rejection::Routing(AdmissionError::PrefixMoving));
+        }
+        self.local.check_damage(request, vnode)?;
+        let error = request.writes().then(|| self.local.write_error(request, vnode, now)).flatten();
+        error.map_or(Ok(()), |error| Err(Rejection::Write(error)))
+    }
+}
+
+impl LocalExecutor {
+    fn check_damage(&self, request: &Request<'_>, vnode: VnodeId) -> Result<(), Rejection> {
+        let mut last = vnode;
+        let is_damaged = |vnode| {
+            last = vnode;
+            self.engine.damaged.contains(vnode)
+        };
+        if self.engine.damaged.any() && self.engine.any_vnode(request, vnode, is_damaged) {
+            return Err(Rejection::DataLoss(last));
+        }
+        Ok(())
+    }
+
+    /// Why the local engine does not take a write, if it does not.
+    #[inline]
+    fn write_error(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Option<WriteError> {
+        let error = self.engine.peek_write_error(request.spec.flags, now);
+        error
+            .or_else(|| self.engine.is_too_large(request, vnode, now).then_some(WriteError::Oom))
+            .or_else(|| self.engine.space_error(vnode, request.writes().then(|| request.size())?))
     }
 }
 

@@ -17,6 +17,7 @@ use kvorum_coordinator::replica_set::ReplicaSet;
 use kvorum_coordinator::sloppy_quorum::Fallback;
 use kvorum_resp::reply::Reply;
 
+use super::local::LocalExecutor;
 use super::multi_key::MultiKeyCommand;
 use super::quorum::QuorumCoordinator;
 use super::txn::LocalTxn;
@@ -66,12 +67,13 @@ impl<'r> AdmittedRequest<'r> {
     #[inline(always)]
     pub(super) fn run<'c>(
         self,
+        local: &LocalExecutor,
         coordinator: &'c QuorumCoordinator,
         batch: &mut Batch,
         out: &mut Reply,
     ) -> Result<Confirmation<'c>, ColdKeys> {
         let AdmittedRequest { task, form, w: (w, _), fallbacks, operation } = self;
-        let (VnodeRequest { request, vnode }, local) = (task, &*coordinator.local);
+        let VnodeRequest { request, vnode } = task;
         match form {
             RequestForm::Command if request.writes() => local.write_locked(batch, task, out),
             RequestForm::Command => local.run_read(batch, task, out),
@@ -102,19 +104,21 @@ impl<'r> AdmittedRequest<'r> {
     /// The same for a request whose reply waits by itself, and not with those of a run.
     pub(super) fn run_and_reply(
         self,
+        local: &LocalExecutor,
         coordinator: &QuorumCoordinator,
         batch: &mut Batch,
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let mark = out.bytes.len();
-        let Confirmation::Acks(eligible, replicas) = self.run(coordinator, batch, out)? else {
+        let Confirmation::Acks(eligible, replicas) = self.run(local, coordinator, batch, out)?
+        else {
             // A group's gate holds whatever is replied behind it.
-            return Ok(coordinator.local.finish_reply(batch, mark, out, reply_to));
+            return Ok(local.finish_reply(batch, mark, out, reply_to));
         };
         let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
         out.bytes.truncate(mark);
-        let reply_to = coordinator.local.attach_publishes(batch, reply_to());
+        let reply_to = local.attach_publishes(batch, reply_to());
         coordinator.await_acks(batch, (eligible, replicas), self.w, reply_to, reply);
         Ok(RequestOutcome::Pending(Progress::RAN))
     }

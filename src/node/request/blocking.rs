@@ -30,6 +30,7 @@ use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::slab::SlabKey;
 use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::pubsub::monitor::RequestOrigin;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::time::MonotonicMs;
 use kvorum_base::unlikely;
@@ -75,7 +76,7 @@ fn conditions_of(request: &Request<'_>, keys: &[&[u8]]) -> Vec<(Vec<u8>, WaitCon
     keys.map(|key| (key, condition.clone())).collect()
 }
 
-impl Router {
+impl Scheduler {
     /// Coordinates a blocking request: serves it at once if possible, or blocks it.
     pub(super) fn coordinate_blocking(
         &self,
@@ -171,10 +172,6 @@ impl Router {
 
     #[inline(never)]
     fn serve_ready_keys(&self, batch: &mut Batch) {
-        // A group's clients are served only behind its gate.
-        if self.local.scope.is_some() && batch.holding.is_none() {
-            return;
-        }
         if self.local.blocked.is_due.load(Ordering::Relaxed)
             && self.local.blocked.is_due.swap(false, Ordering::AcqRel)
         {
@@ -268,7 +265,9 @@ impl Router {
             }
         }
     }
+}
 
+impl Router {
     /// Periodic work: resends endings that peers may have missed, reroutes requests blocked on the
     /// wrong node, and retries reads whose coordinator is lost.
     pub(crate) fn poll_blocked(&self, batch: &mut Batch) {
@@ -340,7 +339,7 @@ impl LocalExecutor {
         key: &[u8],
         read: impl Fn(&dyn KeyReader) -> T,
     ) -> io::Result<T> {
-        let vnode = self.cluster.vnode_of(key);
+        let vnode = self.role.vnode_of(key);
         self.engine.run_loading_blocking(batch, |batch| {
             self.engine.store.read(vnode, batch.now, |keys| {
                 let (found, cold) = (read(keys), keys.missing());
@@ -360,7 +359,7 @@ impl LocalExecutor {
     ) -> bool {
         let wanted = awaited_kind(request.spec);
         let kind_of = |key: &[u8]| {
-            let vnode = if keys.len() > 1 { self.cluster.vnode_of(key) } else { vnode };
+            let vnode = if keys.len() > 1 { self.role.vnode_of(key) } else { vnode };
             self.engine
                 .store
                 .read(vnode, batch.now, |locked| locked.view(key).map(|view| view.kind))

@@ -26,7 +26,7 @@ impl Executor {
     /// connections should be closed.
     pub async fn commit_batch(&self, batch: &mut Batch) -> Result<(), LogError> {
         self.finish_commands(batch);
-        if let Some(log) = self.engine.log.as_ref().filter(|_| self.local.scope.is_none()) {
+        if let Some(log) = &self.engine.log {
             self.engine.store.spill_if_needed(batch.now);
             if !log.is_committed(&batch.commit)
                 && let Err(why) = log.wait_committed(&batch.commit).await
@@ -42,7 +42,7 @@ impl Executor {
     /// The same on a blocking thread.
     pub(crate) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
         self.finish_commands(batch);
-        if let Some(log) = self.engine.log.as_ref().filter(|_| self.local.scope.is_none()) {
+        if let Some(log) = &self.engine.log {
             self.engine.store.spill_if_needed(batch.now);
             if let Err(why) = log.wait_committed_blocking(&batch.commit) {
                 return Err(self.on_commit_failed(batch, why));
@@ -56,11 +56,8 @@ impl Executor {
     /// Does what the batch's commands have made necessary.
     #[inline]
     fn finish_commands(&self, batch: &mut Batch) {
-        // A group evicts behind its gate.
-        if self.local.scope.is_none() {
-            self.coordinator.evict_if_needed(batch);
-        }
-        self.router.serve_blocked_clients(batch);
+        self.router.scheduler.evict_if_needed(batch);
+        self.router.scheduler.serve_blocked_clients(batch);
         batch.submit_held();
     }
 

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use crate::cluster::Cluster;
 use crate::common::batch::Batch;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::eviction_policy::EvictionPolicy;
 use kvorum_base::id::VnodeId;
 use kvorum_ring::database::name_of;
@@ -16,7 +16,6 @@ use kvorum_runtime::time::sleep;
 use kvorum_storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
 
 use super::Executor;
-use super::quorum::QuorumCoordinator;
 
 /// Victims per batch. Later batches and the node's timer do the rest.
 const VICTIMS_MAX: usize = 4_096;
@@ -54,7 +53,7 @@ impl Executor {
             has_evicted = false;
             if self.engine.store.has_eviction_backlog() {
                 self.begin(&mut batch);
-                has_evicted = self.coordinator.evict_backlog(&mut batch);
+                has_evicted = self.router.scheduler.evict_backlog(&mut batch);
                 // An eviction that is not committed is repeated after a restart.
                 let _ = self.commit_batch(&mut batch).await;
             }
@@ -62,7 +61,7 @@ impl Executor {
     }
 }
 
-impl QuorumCoordinator {
+impl Scheduler {
     /// Evicts keys while the store holds too much. Returns whether it evicted any.
     #[inline]
     pub(crate) fn evict_if_needed(&self, batch: &mut Batch) -> bool {
@@ -91,10 +90,10 @@ impl QuorumCoordinator {
         })
     }
 
-    /// What this store must evict now for the peers in the node's `cluster`. Call periodically.
-    pub(crate) fn poll_peer_excess(&self, cluster: &Cluster) -> Option<PeerExcess> {
+    /// What this store must evict now for the node's peers. Call periodically.
+    pub(crate) fn poll_peer_excess(&self) -> Option<PeerExcess> {
         let store = &self.engine.store;
-        let shared = store.has_eviction_limit().then(|| cluster.vnodes_of_full_peers());
+        let shared = store.has_eviction_limit().then(|| self.cluster.vnodes_of_full_peers());
         let is_shared = |vnode: &VnodeId| shared.as_ref().is_some_and(|all| all.contains(vnode));
         let vnodes = self.cluster.vnodes().filter(is_shared);
         let vnodes: Vec<VnodeId> = vnodes.filter(|&vnode| self.evicts_from(vnode)).collect();
@@ -142,12 +141,15 @@ impl QuorumCoordinator {
             evicted += u64::from(self.evict_victim(batch, victim, &policy_of));
         }
         (batch.events.forwarded, batch.events.session) = writer;
-        self.metrics.evicted_keys.add(evicted);
+        self.coordinator.metrics.evicted_keys.add(evicted);
         evicted > 0
     }
 
     /// Whether this node decides which keys of `vnode` are evicted.
     pub(crate) fn evicts_from(&self, vnode: VnodeId) -> bool {
+        if self.local.role.is_group() {
+            return self.local.own_vnodes().contains(&vnode.0);
+        }
         let routes = &self.cluster.routes;
         routes.route(vnode).coordinator == Some(routes.me())
             && routes.is_serving(vnode, routes.me())
@@ -192,7 +194,9 @@ impl QuorumCoordinator {
         batch.records.end_record();
         batch.events.on_evicted(&key);
         self.engine.require_commit(batch, vnode);
-        self.replicate(batch, vnode, &[], None, 1);
+        if self.local.role.has_peers() {
+            self.coordinator.replicate(batch, vnode, &[], None, 1);
+        }
         // A client that is blocked on a stream's group gets an error when the stream is gone.
         self.local.blocked.signal_changed_keys(batch, [&key[..]]);
         true

@@ -294,7 +294,7 @@ impl Router {
             forward_reason(mode),
         ) {
             RouteDecision::Local | RouteDecision::ReplicaRead => {
-                self.coordinate(batch, task, out, reply_to)
+                self.scheduler.coordinate(batch, task, out, reply_to)
             }
             // The sender routes it again.
             RouteDecision::Forward { .. } | RouteDecision::Rejected(_) if request.can_block() => {
@@ -401,7 +401,7 @@ impl Router {
                 RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
                 _ if batch.origin.is_some() => self.serve_peer(batch, task, mode, out, take),
                 _ if self.must_split(request) => self.execute_each(batch, request, None, out, take),
-                RouteDecision::Local => self.coordinate(batch, task, out, take),
+                RouteDecision::Local => self.scheduler.coordinate(batch, task, out, take),
                 RouteDecision::Forward { to, is_fallback: false } => {
                     self.forwarder.forward(batch, request, Some(vnode), to, mode, take())
                 }

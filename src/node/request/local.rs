@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use crate::access::AccessControl;
-use crate::cluster::Cluster;
 use crate::common::batch::Batch;
 use crate::common::blocked_clients::BlockedClients;
 use crate::common::expired_events::ExpiredEvents;
@@ -22,6 +21,7 @@ use kvorum_runtime::lock::Mutex;
 use super::group::GroupScope;
 use super::multi_key::MultiKeyCommand;
 use super::parked::ColdRequests;
+use super::store_role::StoreRole;
 use super::txn::loads_on_demand;
 use super::txn::script::Scripting;
 
@@ -29,7 +29,7 @@ use super::txn::script::Scripting;
 pub struct LocalExecutor {
     pub(crate) access: Arc<AccessControl>,
     pub(super) engine: Arc<Engine>,
-    pub(super) cluster: Arc<Cluster>,
+    pub(super) role: StoreRole,
     pub(super) pubsub: Arc<PubSub>,
     pub(super) request_timeout_ms: u32,
     /// Requests that wait for a disk read or for backpressure to ease.
@@ -54,8 +54,9 @@ impl LocalExecutor {
         let first = keys.next()?;
         let known = request.slot.filter(|_| first == 1);
         let slot = known.unwrap_or_else(|| slot_of(request.args[first]));
-        let vnode = self.cluster.vnode_at(request.args[first], slot);
-        let is_in_vnode = |key| slot_of(key) == slot && self.cluster.vnode_at(key, slot) == vnode;
+        let vnode = self.role.locate(request.args[first], Some(slot)).vnode;
+        let is_in_vnode =
+            |key| slot_of(key) == slot && self.role.locate(key, Some(slot)).vnode == vnode;
         keys.all(|index| is_in_vnode(request.args[index])).then_some(vnode)
     }
 
@@ -112,8 +113,8 @@ impl LocalExecutor {
         }
     }
 
-    /// Whether this node is the only member.
+    /// Whether no other node gets this store's records.
     pub fn is_single_node(&self) -> bool {
-        self.cluster.routes.members() == 1
+        !self.role.has_peers()
     }
 }

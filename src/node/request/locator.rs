@@ -36,8 +36,8 @@ pub struct KeyLocator {
 impl KeyLocator {
     /// The engine with this node's keys of `vnode`: that of its group, if a replica is loaded.
     pub fn engine_of(&self, vnode: VnodeId) -> Arc<Engine> {
-        let of_group = self.groups.of_vnode(vnode).and_then(|group| group.executor());
-        of_group.map_or_else(|| self.engine.clone(), |executor| executor.engine.clone())
+        let of_group = self.groups.of_vnode(vnode).and_then(|group| group.scheduler());
+        of_group.map_or_else(|| self.engine.clone(), |scheduler| scheduler.engine.clone())
     }
 
     /// The time at which to read that engine. A group's store raises it to the group clock, so that
@@ -225,7 +225,7 @@ impl KeyLocator {
             let own;
             (own, rest) = rest
                 .split_at(rest.iter().take_while(|(vnode, _)| is_beside(*vnode)).count().max(1));
-            let leader = group.and_then(|group| group.serving_executor());
+            let leader = group.and_then(|group| group.serving_scheduler());
             leader
                 .as_ref()
                 .map_or(&self.engine, |leader| &leader.engine)

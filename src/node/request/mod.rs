@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  Executor ─► Router ─┬─► Forwarder
-//!                      └─► QuorumCoordinator ─► ReplicaReceiver ─► LocalExecutor
+//!                      └─► Scheduler ─► QuorumCoordinator ─► ReplicaReceiver ─► LocalExecutor
 //! ```
 //!
 //! Each part calls only those to its right. Its weak `executor` is for the tasks that it spawns,
@@ -34,9 +34,11 @@ pub(super) mod replica;
 pub mod router;
 pub mod run;
 mod scan;
+pub(super) mod scheduler;
 pub(super) mod shard;
 pub mod slot_keys;
 mod slowlog;
+mod store_role;
 pub mod txn;
 mod waitaof;
 mod write;
@@ -93,7 +95,7 @@ pub struct Executor {
     pub local: Arc<LocalExecutor>,
     /// Requests that wait for peers.
     pub(super) inflight: Arc<Inflight>,
-    /// The groups of level `linear`, each of which has an executor of its own.
+    /// The groups of level `linear`, each of which has a scheduler of its own.
     pub groups: Arc<LinearGroups>,
     /// Writes this node's part of KV.REPORT.
     report_source: OnceLock<peer_report::ReportSource>,
@@ -114,7 +116,7 @@ impl Executor {
         let local = LocalExecutor {
             access: Arc::new(AccessControl::new(metrics)),
             engine: engine.clone(),
-            cluster: cluster.clone(),
+            role: store_role::StoreRole::new(cluster, None),
             pubsub: pubsub.clone(),
             request_timeout_ms,
             parked: ColdRequests::default(),
@@ -124,16 +126,6 @@ impl Executor {
             expired_events: pubsub.expired_events.clone(),
             scope: None,
         };
-        Executor::around(local, replication, metrics, Arc::default())
-    }
-
-    fn around(
-        local: LocalExecutor,
-        replication: &Arc<Replication>,
-        metrics: &Arc<Metrics>,
-        grace_periods: Arc<GracePeriods>,
-    ) -> Arc<Executor> {
-        let (engine, cluster) = (local.engine.clone(), local.cluster.clone());
         let (local, groups) = (Arc::new(local), Arc::<LinearGroups>::default());
         let inflight = Arc::new(Inflight::new(metrics));
         Arc::new_cyclic(|executor| {
@@ -165,10 +157,9 @@ impl Executor {
                 operations: OperationTable::default(),
                 key_queues: KeyQueues::default(),
                 hedge: HedgeTimers::new(local.request_timeout_ms),
-                victims: Mutex::default(),
-                peer_quota: Mutex::default(),
             });
             let router = Router {
+                scheduler: scheduler::Scheduler::new(local.clone(), &coordinator),
                 engine: engine.clone(),
                 cluster: cluster.clone(),
                 replication: replication.clone(),
@@ -186,8 +177,8 @@ impl Executor {
                 gather_budget: Default::default(),
             };
             Executor {
-                engine,
-                cluster,
+                engine: engine.clone(),
+                cluster: cluster.clone(),
                 replication: replication.clone(),
                 pubsub: local.pubsub.clone(),
                 metrics: metrics.clone(),
@@ -199,7 +190,7 @@ impl Executor {
                 inflight,
                 groups,
                 report_source: OnceLock::new(),
-                grace_periods,
+                grace_periods: Arc::default(),
             }
         })
     }
@@ -220,7 +211,7 @@ impl Executor {
     pub fn begin(&self, batch: &mut Batch) {
         batch.grace_guard.enter();
         (batch.now, batch.monotonic) = (crate::common::clock::now(), self.cluster.monotonic_now());
-        if self.cluster.has_undetected_pause(batch.monotonic) && self.local.scope.is_none() {
+        if self.cluster.has_undetected_pause(batch.monotonic) {
             self.cluster.wait_for_pause_detection();
             (batch.now, batch.monotonic) =
                 (crate::common::clock::now(), self.cluster.monotonic_now());

@@ -49,15 +49,14 @@ pub(super) struct MultiKeyCommand<'a> {
 impl<'a> MultiKeyCommand<'a> {
     /// Whether a request is a multi-key command that one node can run whole.
     pub(super) fn can_run(executor: &LocalExecutor, request: &Request<'_>) -> bool {
-        let (cluster, placement) = (&executor.cluster, executor.cluster.key_placement());
+        let (role, placement) = (&executor.role, executor.role.key_placement());
         let has_one_coordinator = || {
             if placement.is_main_ring_only() {
-                return cluster.routes.is_together();
+                return role.is_together();
             }
-            let first = cluster.vnode_of(request.args[1]);
-            let is_beside =
-                |key| placement.ring_at(cluster.vnode_of(key)) == placement.ring_at(first);
-            cluster.is_together_at(first) && keys_of(request).all(is_beside)
+            let first = role.vnode_of(request.args[1]);
+            let is_beside = |key| placement.ring_at(role.vnode_of(key)) == placement.ring_at(first);
+            role.is_together_at(first) && keys_of(request).all(is_beside)
         };
         request.is_multi_key()
             && (executor.is_single_node() || has_one_coordinator())
@@ -89,7 +88,7 @@ impl<'a> MultiKeyCommand<'a> {
         act: impl FnOnce(&MultiKeyCommand<'_>) -> T,
     ) -> T {
         let mut keys = Vec::with_capacity(request.args.len());
-        executor.cluster.locate_keys(&request.command(), &mut keys);
+        executor.role.locate_keys(&request.command(), &mut keys);
         act(&MultiKeyCommand::new(executor, request, &keys))
     }
 

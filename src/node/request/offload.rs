@@ -121,7 +121,7 @@ impl LocalExecutor {
         out: &mut Reply,
     ) -> Option<Result<(), ColdKeys>> {
         let VnodeRequest { request, vnode } = task;
-        let is_here = |vnode| self.cluster.routes.receives_writes(vnode, self.cluster.routes.me());
+        let is_here = |vnode| self.role.is_replica(vnode);
         if !self.should_offload(request, vnode) || !self.vnodes_of(request).into_iter().all(is_here)
         {
             return None;

@@ -34,6 +34,7 @@ use crate::replication::backpressure::CapacityWait;
 use crate::request::group::gated::LEADER_CHANGED;
 use crate::request::group::slot_locks::{SLOT_LOCKED, holds_locks, locks_some_slots, wanted_slots};
 use crate::request::inflight::error_reply;
+use crate::request::scheduler::Scheduler;
 use crate::request::txn::is_single_read;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::MonotonicMs;
@@ -41,7 +42,7 @@ use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{TaskSet, spawn, spawn_blocking};
-use kvorum_runtime::time::{Instant, sleep};
+use kvorum_runtime::time::sleep;
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::mutation::Mutation;
 
@@ -71,8 +72,6 @@ struct ParkedRequest {
     busy_error: Mutex<Option<&'static str>>,
     /// Its wait for a locked slot counts from here, or each request in a queue would wait in turn.
     parked_at: MonotonicMs,
-    /// The same moment. The monotonic clocks of a node and of its groups have different origins.
-    queued_at: Instant,
     pub(crate) reply_to: Mutex<Option<ReplyTo>>,
 }
 
@@ -175,7 +174,7 @@ impl ColdRequests {
     }
 }
 
-impl Router {
+impl Scheduler {
     /// Runs `once`, loading cold values and retrying, or parks the request until they are loaded.
     /// Also parks it under backpressure.
     pub(super) fn run_or_park(
@@ -189,7 +188,7 @@ impl Router {
         let VnodeRequest { request, vnode } = task;
         let (requester, writes) = (batch.origin, request.writes());
         let must_wait = || {
-            self.coordinator.must_throttle_write(request, vnode)
+            !self.local.role.is_group() && self.coordinator.must_throttle_write(request, vnode)
                 || self.local.should_offload(request, vnode)
         };
         let should_offload = || requester.is_some() && self.local.scripting.may_take_long(request);
@@ -244,7 +243,6 @@ impl Router {
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
             parked_at: batch.monotonic,
-            queued_at: Instant::now(),
             reply_to: Mutex::new(Some(reply_to)),
         });
         if self.local.parked.enqueue(&parked) {
@@ -260,31 +258,31 @@ impl Router {
     /// Once backpressure allows, has a blocking thread load a request's cold values and run it and
     /// those queued behind it.
     fn spawn_resume(&self, first: Arc<ParkedRequest>) {
-        let Some(node) = self.executor.upgrade() else { return };
+        let Some(this) = self.this.upgrade() else { return };
         let wanted = first.capacity_wait.filter(|_| !self.has_capacity_for(&first));
         if wanted.is_none() && self.local.busy_script_for_parked(&first).is_none() {
-            spawn_blocking(move || node.run_parked_queue(first));
+            spawn_blocking(move || this.run_parked_queue(first));
             return;
         }
         spawn(async move {
             let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
-            let busy = node
+            let busy = this
                 .local
                 .scripting
                 .wait_for_busy_scripts(
-                    || node.local.busy_script_for_parked(&first),
+                    || this.local.busy_script_for_parked(&first),
                     requester.is_some(),
                 )
                 .await;
             *first.busy_error.lock() = busy;
             let Some(wanted) = wanted.filter(|_| busy.is_none()) else {
-                spawn_blocking(move || node.run_parked_queue(first));
+                spawn_blocking(move || this.run_parked_queue(first));
                 return;
             };
-            node.replication.count_deferred(requester, true);
-            let guard = node.replication.wait_for_capacity(wanted, first.vnode, first.size).await;
-            node.replication.count_deferred(requester, false);
-            let running = node.clone();
+            this.replication.count_deferred(requester, true);
+            let guard = this.replication.wait_for_capacity(wanted, first.vnode, first.size).await;
+            this.replication.count_deferred(requester, false);
+            let running = this.clone();
             // The thread has already reported any panic.
             let _ = spawn_blocking(move || running.run_parked_queue(first)).await;
             drop(guard);
@@ -292,19 +290,19 @@ impl Router {
     }
 
     /// Runs a parked request; that of a group only if this node still leads it.
-    fn run_parked_in_scope(&self, batch: &mut Batch, parked: &ParkedRequest) {
+    fn run_parked_in_scope(&self, router: &Router, batch: &mut Batch, parked: &ParkedRequest) {
         if self.local.scope.is_none() {
-            return self.run_parked(batch, parked);
+            return self.run_parked(router, batch, parked);
         }
         let writes = parked.request.with(|request| request.writes() && !is_single_read(request));
-        if self.run_gated(batch, writes, |batch| self.run_parked(batch, parked)).is_none()
+        if self.run_gated(batch, writes, |batch| self.run_parked(router, batch, parked)).is_none()
             && let Some(reply_to) = parked.reply_to.lock().take()
         {
             batch.complete(reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
         }
     }
 
-    fn run_parked(&self, batch: &mut Batch, parked: &ParkedRequest) {
+    fn run_parked(&self, router: &Router, batch: &mut Batch, parked: &ParkedRequest) {
         let Some(reply_to) = parked.reply_to.lock().take() else { return };
         let routing_deadline = MonotonicMs(batch.monotonic.0 + parked.routing_ms);
         let mut deferred =
@@ -322,8 +320,11 @@ impl Router {
             }
             let left = deferred.resume(&self.local, batch, &mut |batch, request, out, take| {
                 let task = VnodeRequest { request, vnode: parked.vnode };
-                let ran =
-                    batch.with_loads_under_locks(|batch| self.run_resumed(batch, task, out, take));
+                let ran = batch.with_loads_under_locks(|batch| match self.local.role.is_group() {
+                    // The gate has shown that this node still leads.
+                    true => self.attempt(batch, task, out, take),
+                    false => router.run_resumed(batch, task, out, take),
+                });
                 ran.map_err(|more| cold = more).ok()
             });
             let Some(left) = left else { return };
@@ -390,78 +391,83 @@ impl LocalExecutor {
     pub(super) fn busy_script_for(&self, request: &Request<'_>) -> Option<BusyStatus> {
         match self.parked.is_idle() {
             true => None,
-            false => self.scripting.busy_script_among(request.spec, keys_of(request)),
+            false => self.busy_script_among(request.spec, keys_of(request)),
         }
     }
 
     fn busy_script_for_parked(&self, parked: &ParkedRequest) -> Option<BusyStatus> {
-        parked.request.with(|it| self.scripting.busy_script_among(it.spec, keys_of(it)))
+        parked.request.with(|it| self.busy_script_among(it.spec, keys_of(it)))
     }
 }
 
-impl Executor {
+impl Scheduler {
     /// Answers BUSY to the requests that are queued behind a parked script, until it is aborted.
     /// Their turn would not come while the script runs.
-    async fn refuse_behind_script(self: Arc<Self>, script: Arc<ParkedRequest>) {
+    async fn refuse_behind_script(
+        self: Arc<Self>,
+        node: Arc<Executor>,
+        script: Arc<ParkedRequest>,
+    ) {
         loop {
             sleep(POLL_INTERVAL).await;
-            let mut batch = self.batch();
-            self.begin(&mut batch);
+            let mut batch = node.batch();
+            node.begin(&mut batch);
             for parked in self.local.parked.queued_behind(&script) {
                 let is_forwarded =
                     parked.reply_to.lock().as_ref().and_then(ReplyTo::peer).is_some();
-                let waited = parked.queued_at.elapsed();
+                let waited = Duration::from_millis(batch.monotonic.since(parked.parked_at));
                 if let Some(blocker) = self.local.busy_script_for_parked(&parked)
                     && self.local.scripting.must_refuse(blocker, is_forwarded, waited)
                     && let Some(next) = self.local.parked.withdraw(&parked)
                 {
                     *parked.busy_error.lock() = Some(blocker.error);
-                    self.router.run_parked(&mut batch, &parked);
-                    next.into_iter().for_each(|next| self.router.spawn_resume(next));
+                    self.run_parked(&node.router, &mut batch, &parked);
+                    next.into_iter().for_each(|next| self.spawn_resume(next));
                 }
             }
             // In a task of its own, so that an abort loses no reply.
-            let node = self.clone();
+            let node = node.clone();
             spawn(async move { node.commit_batch(&mut batch).await.is_ok() });
         }
     }
 
     /// Runs a parked request, then those queued behind it on its keys.
     fn run_parked_queue(&self, first: Arc<ParkedRequest>) {
+        let Some(node) = self.coordinator.executor.upgrade() else { return };
         let mut ready = VecDeque::from([first]);
-        let mut batch = self.batch();
+        let mut batch = node.batch();
         while let Some(parked) = ready.pop_front() {
-            self.begin(&mut batch);
+            node.begin(&mut batch);
             let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
             self.replication.count_deferred(requester, true);
             let mut refusing = TaskSet::default();
             if parked.request.with(is_script)
-                && let Some(node) = self.router.executor.upgrade()
+                && let Some(this) = self.this.upgrade()
             {
-                refusing.spawn(node.refuse_behind_script(parked.clone()));
+                refusing.spawn(this.refuse_behind_script(node.clone(), parked.clone()));
             }
-            self.router.run_parked_in_scope(&mut batch, &parked);
+            self.run_parked_in_scope(&node.router, &mut batch, &parked);
             drop(refusing);
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
-            let _ = self.commit_batch_blocking(&mut batch);
+            let _ = node.commit_batch_blocking(&mut batch);
             // It has found a slot or vnode locked, and stays first for its keys.
             if parked.reply_to.lock().is_some()
-                && let Some(node) = self.router.executor.upgrade()
+                && let Some(this) = self.this.upgrade()
             {
                 spawn(async move {
                     sleep(Duration::from_millis(LOCKED_PAUSE_MS)).await;
-                    node.router.spawn_resume(parked);
+                    this.spawn_resume(parked);
                 });
                 continue;
             }
 
             for next in self.local.parked.dequeue(&parked) {
-                match self.router.has_capacity_for(&next)
+                match self.has_capacity_for(&next)
                     && self.local.busy_script_for_parked(&next).is_none()
                 {
                     true => ready.push_back(next),
-                    false => self.router.spawn_resume(next),
+                    false => self.spawn_resume(next),
                 }
             }
         }

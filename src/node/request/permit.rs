@@ -5,10 +5,10 @@
 //! rejected here: a request without a permit is routed, and gets its error there.
 
 use super::admitted::{AdmittedRequest, RequestForm};
-use super::group::slot_locks::wanted_slots;
 use crate::common::batch::{Batch, TakeReplyTo};
 use crate::common::{LocatedKey, Request};
 use crate::common::{RequestOutcome, VnodeRequest};
+use crate::engine::Engine;
 use crate::replication::backpressure::LARGE;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
@@ -81,12 +81,12 @@ impl Permits {
         }
         let key = router.cluster.locate(request.args[1], request.slot);
         let permit = self.admit(router, request, &[key], batch.now)?;
-        if permit.needs_precheck || router.local.is_contended(|| wanted_slots(request)) {
+        if permit.needs_precheck {
             return None;
         }
         let task = VnodeRequest { request, vnode: key.vnode };
         let admitted = AdmittedRequest::new(task, RequestForm::Command, permit.w);
-        admitted.run_and_reply(&router.coordinator, batch, out, reply_to).ok()
+        admitted.run_and_reply(&router.local, &router.coordinator, batch, out, reply_to).ok()
     }
 }
 
@@ -110,9 +110,7 @@ impl Permit {
         if !runs_here {
             return None;
         }
-        let allows_large = !writes
-            || router.local.scope.is_some()
-            || !replication.must_throttle_large_writes(vnode);
+        let allows_large = !writes || !replication.must_throttle_large_writes(vnode);
         if !allows_large && router.coordinator.must_throttle_write(request, vnode) {
             return None;
         }
@@ -166,8 +164,7 @@ impl Permit {
             && router.local.parked.is_idle()
             && keys.iter().all(has_vnode)
             && (!cluster.has_keyspaces() || self.has_contracts(router, keys))
-            // Under a memory limit, each write may be the one that does not fit.
-            && (!(grows && engine.store.may_lack_memory()) || has_room(router, keys, now))
+            && has_room(engine, request, keys, now)
     }
 
     #[cold]
@@ -178,8 +175,20 @@ impl Permit {
     }
 }
 
+/// Under a memory limit, each write may be the one that does not fit.
+#[inline(always)]
+pub(super) fn has_room(
+    engine: &Engine,
+    request: &Request<'_>,
+    keys: &[LocatedKey<'_>],
+    now: UnixMs,
+) -> bool {
+    !(request.spec.flags.has(Flag::Denyoom) && engine.store.may_lack_memory())
+        || can_hold(engine, keys, now)
+}
+
 #[cold]
-fn has_room(Router { engine, .. }: &Router, keys: &[LocatedKey<'_>], now: UnixMs) -> bool {
+fn can_hold(engine: &Engine, keys: &[LocatedKey<'_>], now: UnixMs) -> bool {
     engine.capacity_error(now).is_none()
         && keys.iter().all(|one| engine.store.can_hold(one.vnode, one.key, now))
 }

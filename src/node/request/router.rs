@@ -15,6 +15,7 @@ use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::replication::Replication;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::unlikely;
 use kvorum_command::spec::ExecKind;
 use kvorum_coordinator::admission::{AdmissionError, RouteDecision};
@@ -25,7 +26,6 @@ use super::Executor;
 use super::forward::Forwarder;
 use super::group::LinearGroups;
 use super::group::dispatch::CROSS_GROUP;
-use super::group::slot_locks::wanted_slots;
 use super::handover_queue::HandoverQueue;
 use super::invoke::run_keyless;
 use super::locator::{GroupConflict, KeyLocator};
@@ -45,6 +45,8 @@ pub struct Router {
     pub(super) local: Arc<LocalExecutor>,
     pub(super) forwarder: Arc<Forwarder>,
     pub(super) coordinator: Arc<QuorumCoordinator>,
+    /// Of the node's own store.
+    pub(crate) scheduler: Arc<Scheduler>,
     pub(super) groups: Arc<LinearGroups>,
     pub(super) executor: Weak<Executor>,
     /// Finds where keys are.
@@ -101,14 +103,7 @@ impl Router {
                     let task = VnodeRequest { request, vnode };
                     self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
                 }
-                // Without keys nothing is cold, and nothing changes.
-                Ok(None) => {
-                    let mark = out.bytes.len();
-                    match self.local.run_txn(batch, request, out) {
-                        Ok(()) => self.local.finish_reply(batch, mark, out, reply_to),
-                        Err(_) => reply_error(out, "ERR a script without keys needs none"),
-                    }
-                }
+                Ok(None) => self.local.run_keyless_txn(batch, request, out, reply_to),
                 Err(why) => reply_error(out, why),
             },
             ExecKind::PerKey { .. } if self.can_route_whole(request) => {
@@ -162,12 +157,12 @@ impl Router {
             {
                 self.queue_for_coordinator(batch, task, mode, reply_to())
             }
-            RouteDecision::Local => self.coordinate(batch, task, out, reply_to),
+            RouteDecision::Local => self.scheduler.coordinate(batch, task, out, reply_to),
             RouteDecision::ReplicaRead => {
                 let once = |batch: &mut Batch, out: &mut Reply| {
                     self.local.read_locally(batch, task, out).map(|()| DONE)
                 };
-                self.run_or_park(batch, task, out, reply_to, once)
+                self.scheduler.run_or_park(batch, task, out, reply_to, once)
             }
             RouteDecision::Forward { to, is_fallback: false } => {
                 if self.cluster.is_holding_all_requests() {
@@ -181,57 +176,6 @@ impl Router {
             }
             RouteDecision::Rejected(error) => self.coordinator.reject(out, error),
         }
-    }
-
-    /// Coordinates a request for keys of one vnode, of which this node is a replica or a fallback
-    /// replica.
-    pub(crate) fn coordinate(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        if task.request.can_block() {
-            return self.coordinate_blocking(batch, task, out, reply_to);
-        }
-        self.coordinate_now(batch, task, out, reply_to)
-    }
-
-    /// The same, but never blocks on a key.
-    pub(super) fn coordinate_now(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        // A blocking command arrives unwrapped; every other cross-vnode request is a transaction by
-        // now.
-        if task.request.can_block() && self.local.spans_vnodes(task.request) {
-            return self.coordinate_as_txn(batch, task, out, reply_to);
-        }
-        if self.local.is_contended(|| wanted_slots(task.request)) {
-            return self.wait_for_locks(batch, task, reply_to());
-        }
-        self.coordinate_in_turn(batch, task, out, reply_to)
-    }
-
-    /// The same for a request that is next for its slots.
-    pub(super) fn coordinate_in_turn(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        // Shared by the immediate and the parked path; only one of them takes it.
-        let reply_to = std::cell::Cell::new(Some(reply_to));
-        let take = || reply_to.take().expect("the reply target is taken once")();
-        let once = |batch: &mut Batch, out: &mut Reply| {
-            self.coordinator.coordinate_once(batch, task, out, &mut { take })
-        };
-        self.run_or_park(batch, task, out, &mut { take }, once)
     }
 
     /// Runs a request that was parked, after routing it again.

@@ -23,6 +23,7 @@ use crate::common::run_replies::{RunPart, RunReplies};
 use crate::common::{LocatedKey, Request, VnodeRequest};
 use crate::pubsub::monitor::RequestOrigin;
 use crate::replication::backpressure::LARGE;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
@@ -30,15 +31,14 @@ use kvorum_command::args::blocking::is_null_reply;
 use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::AtomicCommand;
-use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_coordinator::replica_set::ReplicaSet;
 use kvorum_linear::txn::slots::SlotSet;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 
-use super::Executor;
 use super::multi_key::MultiKeyCommand;
-use super::permit::{Permit, Permits};
+use super::permit::{Permits, has_room};
 use super::router::Router;
 use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
 
@@ -47,7 +47,7 @@ use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
 pub struct Run {
     permits: Permits,
     /// The groups of the default keyspace that this node leads and the run has used.
-    leaders: Vec<(Arc<Executor>, Permits)>,
+    leaders: Vec<Arc<Scheduler>>,
     waiting: Option<WaitingReplies>,
 }
 
@@ -164,9 +164,45 @@ impl Run {
         if unlikely!(router.groups.contains(VnodeId(0))) {
             return self.execute_as_leader(router, batch, offered, keys, out);
         }
-        let outcome = self.execute_on(router, batch, offered, keys, out);
-        router.serve_blocked_clients(batch);
+        let outcome = self.execute_as_coordinator(router, batch, offered, keys, out);
+        router.scheduler.serve_blocked_clients(batch);
         outcome
+    }
+
+    #[inline(never)]
+    fn execute_as_coordinator(
+        &mut self,
+        router: &Router,
+        batch: &mut Batch,
+        offered: &RunRequest<'_>,
+        keys: &[LocatedKey<'_>],
+        out: &mut Reply,
+    ) -> Option<ReplyState> {
+        let permit = self.permits.admit(router, offered.request, keys, batch.now)?;
+        let (scheduler, mark, w) = (&*router.scheduler, out.bytes.len(), permit.w);
+        if unlikely!(permit.needs_precheck) && !offered.is_prechecked
+            || unlikely!(!permit.allows_large) && offered.size() >= LARGE
+        {
+            return None;
+        }
+        let confirmation = offered.run(scheduler, batch, (w, permit.quorum), keys, out)?;
+        if unlikely!(permit.needs_precheck) {
+            if batch.records.ends.is_empty() {
+                // Its reply reveals a state, which must be confirmed like that of a read.
+                out.bytes.truncate(mark);
+                return None;
+            }
+            router.coordinator.metrics.quorum_prechecks.bump();
+        }
+        Some(match confirmation {
+            Confirmation::Nothing => ReplyState::Replied,
+            Confirmation::Acks(eligible, replicas) => {
+                self.await_acks(router, batch, (eligible, replicas), w, offered, &out.bytes[mark..])
+            }
+            Confirmation::Commit => {
+                self.await_commit(scheduler, batch, offered, &out.bytes[mark..])
+            }
+        })
     }
 
     #[inline(never)]
@@ -186,69 +222,35 @@ impl Run {
             return None;
         }
         let at = self.find_leader(node, keys[0].vnode)?;
-        let mut leaders = mem::take(&mut self.leaders);
-        let (leader, permits) = &mut leaders[at];
+        let leaders = mem::take(&mut self.leaders);
+        let (leader, request, mark) = (&leaders[at], offered.request, out.bytes.len());
         let (vnodes, slots) = (leader.local.own_vnodes(), keys.iter().map(|one| one.slot));
-        mem::swap(&mut self.permits, permits);
-        let run = |batch: &mut Batch| {
+        let outcome = leader.run_gated(batch, request.writes(), |batch| {
             let can_run = keys.iter().all(|one| vnodes.contains(&one.vnode.0))
-                && !leader.local.is_contended(|| SlotSet::Some(slots.clone().collect()));
-            can_run.then(|| self.execute_on(&leader.router, batch, offered, keys, out))?
-        };
-        let outcome = leader.router.run_gated(batch, offered.request.writes(), run);
-        mem::swap(&mut self.permits, permits);
-        self.permits.is_new |= mem::take(&mut permits.is_new);
+                && !leader.engine.damaged.any()
+                && leader.local.parked.is_idle()
+                && !leader.local.is_contended(|| SlotSet::Some(slots.clone().collect()))
+                && has_room(&leader.engine, request, keys, batch.now)
+                && leader
+                    .admit_in_group(VnodeRequest { request, vnode: keys[0].vnode }, batch.now)
+                    .is_ok();
+            can_run.then(|| {
+                offered.run(leader, batch, ((1, 1), node.cluster.quorum()), keys, out)
+            })??;
+            Some(self.await_commit(leader, batch, offered, &out.bytes[mark..]))
+        });
         self.leaders = leaders;
         outcome?
     }
 
     /// The index of the group of `vnode` among the leaders.
     fn find_leader(&mut self, node: &Router, vnode: VnodeId) -> Option<usize> {
-        let is_its = |(it, _): &(Arc<Executor>, Permits)| it.local.own_vnodes().contains(&vnode.0);
+        let is_its = |it: &Arc<Scheduler>| it.local.own_vnodes().contains(&vnode.0);
         self.leaders.iter().position(is_its).or_else(|| {
-            let leader = node.groups.of_vnode(vnode)?.serving_executor()?;
-            self.leaders.push((leader, Permits::default()));
+            let leader = node.groups.of_vnode(vnode)?.serving_scheduler()?;
+            self.leaders.push(leader);
+            self.permits.is_new = true;
             Some(self.leaders.len() - 1)
-        })
-    }
-
-    #[inline(never)]
-    fn execute_on(
-        &mut self,
-        router: &Router,
-        batch: &mut Batch,
-        offered: &RunRequest<'_>,
-        keys: &[LocatedKey<'_>],
-        out: &mut Reply,
-    ) -> Option<ReplyState> {
-        let (request, mark) = (offered.request, out.bytes.len());
-        let permit = self.permits.admit(router, request, keys, batch.now)?;
-        if unlikely!(permit.needs_precheck) && !offered.is_prechecked
-            || unlikely!(!permit.allows_large) && offered.size() >= LARGE
-        {
-            return None;
-        }
-        let (task, w) = (VnodeRequest { request, vnode: keys[0].vnode }, permit.w);
-        let confirmation = match request.spec.has_one_key(request.args) {
-            true => AdmittedRequest::new(task, RequestForm::Command, w)
-                .run(&router.coordinator, batch, out)
-                .ok()?,
-            false => offered.run_on_keys(router, batch, permit, keys, out)?,
-        };
-        if unlikely!(permit.needs_precheck) {
-            if batch.records.ends.is_empty() {
-                // Its reply reveals a state, which must be confirmed like that of a read.
-                out.bytes.truncate(mark);
-                return None;
-            }
-            router.coordinator.metrics.quorum_prechecks.bump();
-        }
-        Some(match confirmation {
-            Confirmation::Nothing => ReplyState::Replied,
-            Confirmation::Acks(eligible, replicas) => {
-                self.await_acks(router, batch, (eligible, replicas), w, offered, &out.bytes[mark..])
-            }
-            Confirmation::Commit => self.await_commit(router, batch, offered, &out.bytes[mark..]),
         })
     }
 
@@ -293,12 +295,12 @@ impl Run {
     #[inline(never)]
     fn await_commit(
         &mut self,
-        router: &Router,
+        scheduler: &Scheduler,
         batch: &mut Batch,
         offered: &RunRequest<'_>,
         reply: &[u8],
     ) -> ReplyState {
-        if router.local.txns().is_some() && batch.txn_messages.is_empty() {
+        if scheduler.local.txns().is_some() && batch.txn_messages.is_empty() {
             return self.await_shard(batch, offered, reply);
         }
         let awaited = AwaitedEvent::Commit { writes: offered.request.writes() };
@@ -306,7 +308,7 @@ impl Run {
             return self.join(batch, reply, 0);
         }
         let reply_to = self.start_waiting(offered, awaited, reply, 0);
-        let reply_to = router.local.attach_publishes(batch, reply_to);
+        let reply_to = scheduler.local.attach_publishes(batch, reply_to);
         batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::new());
         ReplyState::Waiting
     }
@@ -418,30 +420,52 @@ impl<'r> RunRequest<'r> {
         }
     }
 
+    /// Runs it with the W and the quorum of its admission. `None` if it is declined.
+    #[inline(always)]
+    fn run<'c>(
+        &self,
+        scheduler: &'c Scheduler,
+        batch: &mut Batch,
+        (w, quorum): ((u8, u8), Quorum),
+        keys: &[LocatedKey<'_>],
+        out: &mut Reply,
+    ) -> Option<Confirmation<'c>> {
+        if !self.request.spec.has_one_key(self.request.args) {
+            return self.run_on_keys(scheduler, batch, (w, quorum), keys, out);
+        }
+        let task = VnodeRequest { request: self.request, vnode: keys[0].vnode };
+        let admitted = AdmittedRequest::new(task, RequestForm::Command, w);
+        admitted.run(&scheduler.local, &scheduler.coordinator, batch, out).ok()
+    }
+
     /// Runs a transaction, or a command that may have several keys or block.
     #[inline(never)]
     fn run_on_keys<'c>(
         &self,
-        router: &'c Router,
+        scheduler: &'c Scheduler,
         batch: &mut Batch,
-        permit: &Permit,
+        (w, quorum): ((u8, u8), Quorum),
         keys: &[LocatedKey<'_>],
         out: &mut Reply,
     ) -> Option<Confirmation<'c>> {
         // The permit was issued for another request, or for the first key.
-        if self.request.writes() && !router.engine.store.has_space_for(keys[0].vnode, self.size()) {
+        if self.request.writes()
+            && !scheduler.engine.store.has_space_for(keys[0].vnode, self.size())
+        {
             return None;
         }
         let task = VnodeRequest { request: self.request, vnode: keys[0].vnode };
         let run = |form: RequestForm<'_>, batch: &mut Batch, out: &mut Reply| {
-            AdmittedRequest::new(task, form, permit.w).run(&router.coordinator, batch, out).ok()
+            AdmittedRequest::new(task, form, w)
+                .run(&scheduler.local, &scheduler.coordinator, batch, out)
+                .ok()
         };
         if matches!(self.request.spec.run, ExecKind::PerKey { .. }) {
             return run(RequestForm::MultiKey(keys), batch, out);
         }
         let (request, mark, can_block) = (self.request, out.bytes.len(), self.request.can_block());
         // Earlier clients are served first.
-        if can_block && keys.iter().any(|one| router.local.blocked.any_at(&[one.key])) {
+        if can_block && keys.iter().any(|one| scheduler.local.blocked.any_at(&[one.key])) {
             return None;
         }
         let is_one_slot = keys.iter().all(|one| one.slot == keys[0].slot);
@@ -449,7 +473,7 @@ impl<'r> RunRequest<'r> {
         let may_offload =
             request.spec.flags.has(Flag::BuildsCollection) || !is_one_slot && !request.writes();
         if unlikely!(may_offload)
-            && router.local.has_large_input(
+            && scheduler.local.has_large_input(
                 (request.spec, request.args),
                 keys.iter().map(|one| (one.vnode, one.key)),
             )
@@ -461,15 +485,15 @@ impl<'r> RunRequest<'r> {
         } else {
             let vnodes = sorted_vnodes(keys.iter().map(|one| one.vnode));
             if !is_command && !request.writes()
-                || !is_one_slot && router.local.check_cross_slot(&vnodes).is_err()
+                || !is_one_slot && scheduler.local.check_cross_slot(&vnodes).is_err()
             {
                 return None;
             }
             let body = self.body.unwrap_or(&TxnBody::Request);
-            let txn = LocalTxn { request, body, keys, vnodes: &vnodes, quorum: permit.quorum };
+            let txn = LocalTxn { request, body, keys, vnodes: &vnodes, quorum };
             let confirmation = run(RequestForm::Txn(&txn), batch, out)?;
             if unlikely!(!batch.slow.is_empty()) {
-                router.local.report_slow(batch, &RequestOrigin::Session(self.replies.clone()));
+                scheduler.local.report_slow(batch, &RequestOrigin::Session(self.replies.clone()));
             }
             confirmation
         };

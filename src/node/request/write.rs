@@ -15,7 +15,6 @@ use kvorum_command::spec::event::{KeyEvents, KeyMutation};
 use kvorum_command::spec::fast_path::FastPath;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::{ExecKind, Spec};
-use kvorum_coordinator::replica_set::Coordination;
 use kvorum_resp::reply::Reply;
 use kvorum_storage::store::off_lock_write::KeySnapshot;
 use kvorum_storage::store::txn::TxnGuard;
@@ -300,14 +299,14 @@ impl LocalExecutor {
         records: &'b mut CommandRecords,
         events: &'b mut KeyspaceEvents,
     ) -> WriteContext<'b> {
-        let routes = &self.cluster.routes;
+        let has_peers = self.role.has_peers();
         WriteContext {
             blocked: &self.blocked,
             expired_events: &self.expired_events,
             actor: self.engine.actor(),
-            is_replica: routes.members() == 1 || self.is_replica_of(vnodes),
-            has_peers: routes.members() > 1,
-            is_home_any: routes.members() > 1 && self.is_home_any(vnodes),
+            is_replica: !has_peers || self.is_replica_of(vnodes),
+            has_peers,
+            is_home_any: has_peers && self.is_home_any(vnodes),
             records,
             events,
         }
@@ -315,15 +314,12 @@ impl LocalExecutor {
 
     #[inline(never)]
     fn is_home_any(&self, vnodes: &[VnodeId]) -> bool {
-        vnodes.first().is_some_and(|&vnode| {
-            self.cluster.routes.coordination(vnode) == Coordination::Everywhere
-        })
+        vnodes.first().is_some_and(|&vnode| self.role.is_home_any(vnode))
     }
 
     #[inline(never)]
     fn is_replica_of(&self, vnodes: &[VnodeId]) -> bool {
-        let routes = &self.cluster.routes;
-        vnodes.iter().all(|&vnode| routes.receives_writes(vnode, routes.me()))
+        vnodes.iter().all(|&vnode| self.role.is_replica(vnode))
     }
 }
 

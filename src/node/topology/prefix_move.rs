@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::common::clock;
-use crate::request::Executor;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_meta::contract_change::PrefixCheck;
@@ -94,18 +94,18 @@ impl TopologyService {
         };
         topology.vnodes_in(keyspaces.ring_of(prefix)).map(VnodeId).any(|vnode| {
             let group = self.executor.groups.of_vnode(vnode);
-            let (executor, now) = match group.map(|group| (group.executor(), group.spec.id)) {
-                None => (self.executor.clone(), clock::now()),
+            let (scheduler, now) = match group.map(|group| (group.scheduler(), group.spec.id)) {
+                None => (self.executor.router.scheduler.clone(), clock::now()),
                 // Only the group's own clock says what has expired.
-                Some((Some(executor), _)) => (executor, UnixMs(0)),
+                Some((Some(scheduler), _)) => (scheduler, UnixMs(0)),
                 // A replica that is loading cannot tell.
                 Some((None, id)) => {
                     let views = self.linear.views();
                     return views.iter().any(|view| view.spec.id == id && view.is_loading);
                 }
             };
-            let mut is_any = !outlasts_locks(&executor);
-            executor.engine.store.read(vnode, now, |keys| {
+            let mut is_any = !outlasts_locks(&scheduler);
+            scheduler.engine.store.read(vnode, now, |keys| {
                 keys.scan(0..1 << 16, |key, _| is_any |= is_match(key));
             });
             is_any
@@ -141,7 +141,7 @@ impl TopologyService {
 
 /// Waits until the locks that a replica has now are gone, since their requests may yet write any
 /// key. Returns `false` if that takes too long.
-fn outlasts_locks(replica: &Executor) -> bool {
+fn outlasts_locks(replica: &Scheduler) -> bool {
     let (deadline, earlier) = (Instant::now() + LOCKS_WAIT_MAX, replica.local.stored_locks());
     while let (Ok(earlier), Ok(now)) = (&earlier, replica.local.stored_locks()) {
         let is_over = !now.iter().any(|lock| earlier.contains(lock));

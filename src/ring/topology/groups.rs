@@ -16,7 +16,6 @@ use crate::keyspace_ring::{KeyspaceRing, Ring, SHARDS_MAX};
 use crate::layout::Layout;
 use crate::member::Member;
 use crate::planner::{Assignment, plan};
-use crate::region::Regions;
 use kvorum_base::fsync::FsyncPolicy;
 use kvorum_base::id::{NodeId, VnodeId};
 
@@ -169,16 +168,5 @@ impl Topology {
             (*node, 1 + u8::from(nth == 0 && group.shard.is_some()))
         };
         list.iter().filter(is_at_home).enumerate().map(rank).collect()
-    }
-
-    /// The same rings and keyspaces with `node` as the only member. A group's leader runs commands
-    /// by it, as a single node would.
-    pub fn restricted_to(&self, node: NodeId) -> Topology {
-        let mut members = self.members.clone();
-        members.retain(|member| member.node == node);
-        members.iter_mut().for_each(|member| member.weight = 1);
-        let placement = Placement { replicas: vec![node], ..Placement::default() };
-        let (contract, table) = (self.contract.capped(1), vec![placement; self.table.len()]);
-        Topology { members, contract, table, regions: Regions::default(), ..self.clone() }
     }
 }

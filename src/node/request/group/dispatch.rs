@@ -69,9 +69,9 @@ impl Router {
         out: &mut Reply,
         take: TakeReplyTo<'_>,
     ) -> Option<RequestOutcome> {
-        let (route, executor) = group.state.read().clone();
+        let (route, scheduler) = group.state.read().clone();
         match route {
-            GroupRoute::Serve => executor?.router.execute_as_leader(batch, request, out, take),
+            GroupRoute::Serve => scheduler?.execute_as_leader(batch, request, out, take),
             GroupRoute::Wait => None,
             GroupRoute::Down => {
                 let is_stalled = group.is_stalled.load(Ordering::Relaxed);
@@ -146,10 +146,7 @@ impl Router {
                 batch.complete(reply_to, FwdStatus::Ok, reply);
             }
         };
-        if group
-            .executor()
-            .and_then(|executor| executor.router.run_gated(batch, false, end))
-            .is_some()
+        if group.scheduler().and_then(|scheduler| scheduler.run_gated(batch, false, end)).is_some()
         {
             return;
         }

@@ -1,4 +1,4 @@
-//! The executor of a group: runs commands behind the group's gate, and holds their output.
+//! The scheduler of a group: runs commands behind the group's gate, and holds their output.
 
 use std::mem;
 use std::ops::Range;
@@ -6,28 +6,28 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::cluster::Cluster;
 use crate::common::Progress;
 use crate::common::batch::{Batch, TakeReplyTo};
 use crate::common::held_output::{CommandGate, HeldOutput, HeldReply};
+use crate::common::reply_error;
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::{Request, RequestOutcome, VnodeRequest};
 use crate::engine::Engine;
 use crate::request::Executor;
 use crate::request::inflight::error_reply;
 use crate::request::local::LocalExecutor;
-use crate::request::permit::Permits;
-use crate::request::router::Router;
+use crate::request::scheduler::Scheduler;
+use crate::request::store_role::StoreRole;
 use crate::request::txn::with_single_command_txn;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_command::spec::ExecKind;
+use kvorum_command::table::error::write_arity_error;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_linear::held::Outcome;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::txn_table_key;
-use kvorum_ring::topology::Topology;
 use kvorum_storage::store::expire::ExpireOutcome;
 
 use super::slot_locks::SharedTxnTable;
@@ -45,36 +45,30 @@ const EXPIRED_KEYS_MAX: usize = 64;
 const EXPIRY_RETRY_MS: u64 = 1_000;
 
 impl Executor {
-    /// Creates the executor of `group` on its `engine`. `cluster` has this node as its only member.
-    pub(crate) fn for_group(
-        &self,
-        group: &LinearGroup,
-        engine: &Arc<Engine>,
-        cluster: &Arc<Cluster>,
-    ) -> Arc<Executor> {
+    /// Creates the scheduler of `group` on its `engine`.
+    pub(crate) fn for_group(&self, group: &LinearGroup, engine: &Arc<Engine>) -> Arc<Scheduler> {
         let gate = Arc::new(CommandGate::new(&group.inbox));
         let local = LocalExecutor {
             access: self.local.access.clone(),
             engine: engine.clone(),
-            cluster: cluster.clone(),
+            role: StoreRole::new(&self.cluster, Some(&group.spec)),
             pubsub: self.pubsub.clone(),
             request_timeout_ms: self.local.request_timeout_ms,
             parked: Default::default(),
             blocked: group.blocked.clone(),
-            scripting: self.local.scripting.for_group(engine, cluster),
+            scripting: self.local.scripting.for_group(engine),
             exclusive_txn: Default::default(),
             expired_events: Arc::default(),
             scope: Some(GroupScope {
                 spec: group.spec.clone(),
                 gate,
-                topology_lock: Default::default(),
                 txns: group.spec.shard.map(|_| {
-                    let key = txn_table_key(group.spec.home(), cluster.routes.main_vnodes());
+                    let key = txn_table_key(group.spec.home(), self.cluster.routes.main_vnodes());
                     Arc::new(SharedTxnTable::new(key, group.lock_waiters.clone()))
                 }),
             }),
         };
-        Executor::around(local, &self.replication, &self.metrics, self.grace_periods.clone())
+        Scheduler::new(Arc::new(local), &self.coordinator)
     }
 
     /// Sends a batch's held output, or errors in its place.
@@ -102,19 +96,9 @@ impl Executor {
 }
 
 impl LocalExecutor {
-    /// Takes the keyspaces of a group's executor from the node's `topology`, if that is newer.
-    pub(crate) fn follow_topology(&self, topology: &Topology) {
-        let _one = self.scope.as_ref().map(|scope| scope.topology_lock.lock());
-        if self.cluster.topology().epoch() < topology.epoch() {
-            self.cluster.apply_topology(topology.restricted_to(self.cluster.id()));
-        }
-    }
-
     /// The vnodes that a transaction may lock.
     pub(in crate::request) fn own_vnodes(&self) -> Range<u16> {
-        self.scope
-            .as_ref()
-            .map_or(0..self.cluster.routes.main_vnodes(), |scope| scope.spec.vnodes.clone())
+        self.scope.as_ref().map_or(0..self.role.vnode_counts().0, |scope| scope.spec.vnodes.clone())
     }
 
     /// Whether requests wait for a cold value or a long script.
@@ -145,7 +129,7 @@ impl LocalExecutor {
     }
 }
 
-impl Router {
+impl Scheduler {
     /// Runs `act` at the group's time, and holds the replies and events that it produces. `None` if
     /// the gate is closed and nothing was done.
     pub(in crate::request) fn run_gated<T>(
@@ -168,14 +152,12 @@ impl Router {
         output.is_writing = may_write;
         output.has_writes |= may_write;
         let wall = mem::replace(&mut batch.now, permit.now);
-        // A long script samples the monotonic clock of the group, which has another origin.
-        let monotonic = batch.monotonic;
         let ready_keys = mem::take(&mut batch.ready_keys);
         let marks = (batch.events.messages.len(), batch.events.changed.len());
         batch.holding = Some(at);
         let done = act(batch);
         batch.held[at].1.is_writing = true;
-        let has_evicted = self.coordinator.evict_if_needed(batch);
+        let has_evicted = self.evict_if_needed(batch);
         batch.held[at].1.has_writes |= has_evicted;
         self.serve_blocked_clients(batch);
         batch.holding = None;
@@ -184,7 +166,7 @@ impl Router {
             output.events.extend(batch.events.messages.drain(marks.0..));
             output.invalidations.extend(batch.events.changed.drain(marks.1..));
         }
-        (batch.now, batch.monotonic, batch.ready_keys) = (wall, monotonic, ready_keys);
+        (batch.now, batch.ready_keys) = (wall, ready_keys);
         self.engine.store.spill_if_needed(UnixMs(0));
         Some(done)
     }
@@ -229,31 +211,44 @@ impl Router {
                     self.coordinate_now(batch, VnodeRequest { request, vnode }, out, take)
                 })
             }
-            ExecKind::PerKey { stride, .. } if parts > stride && parts.is_multiple_of(stride) => {
-                self.execute_as_txn(batch, request, out, take)
+            ExecKind::PerKey { stride, .. } if !parts.is_multiple_of(stride) => {
+                write_arity_error(request.spec, out);
+                RequestOutcome::Replied(FwdStatus::NotRun)
             }
-            ExecKind::PerKey { stride, .. } if parts == stride && !request.writes() => {
-                self.execute_as_txn(batch, request, out, take)
+            ExecKind::Atomic(_) => match self.local.routing_vnode(request) {
+                Ok(Some(vnode)) => {
+                    self.coordinate(batch, VnodeRequest { request, vnode }, out, take)
+                }
+                Ok(None) => self.local.run_keyless_txn(batch, request, out, take),
+                Err(why) => reply_error(out, why),
+            },
+            kind => {
+                let is_command = |vnode: &VnodeId| match kind {
+                    ExecKind::PerKey { .. } => request.spec.has_one_key(request.args),
+                    _ => !self.local.may_read_any_key(request, *vnode),
+                };
+                let run = &mut |task: VnodeRequest<'_, '_>, out: &mut Reply| {
+                    self.coordinate(batch, task, out, take)
+                };
+                match self.local.single_vnode(request).filter(is_command) {
+                    Some(vnode) => run(VnodeRequest { request, vnode }, out),
+                    None => self.local.with_txn_task(request, out, run),
+                }
             }
-            _ if request.spec.has_one_key(request.args) => Permits::default()
-                .try_run(self, batch, request, out, take)
-                .unwrap_or_else(|| self.execute(batch, request, out, take)),
-            _ => self.execute(batch, request, out, take),
         }
     }
 
     /// Evicts for full peers, if this replica serves.
-    pub(crate) fn evict_as_leader(&self, batch: &mut Batch, cluster: &Cluster) {
-        if let Some(excess) = self.coordinator.poll_peer_excess(cluster) {
-            self.run_gated(batch, true, |batch| self.coordinator.evict_for_peers(batch, &excess));
+    pub(crate) fn evict_as_leader(&self, batch: &mut Batch) {
+        if let Some(excess) = self.poll_peer_excess() {
+            self.run_gated(batch, true, |batch| self.evict_for_peers(batch, &excess));
         }
     }
 
     /// Evicts one step of the store's backlog, if this replica serves. Returns whether it did.
     pub(crate) fn evict_backlog_as_leader(&self, batch: &mut Batch) -> bool {
         self.engine.store.has_eviction_backlog()
-            && self.run_gated(batch, true, |batch| self.coordinator.evict_backlog(batch))
-                == Some(true)
+            && self.run_gated(batch, true, |batch| self.evict_backlog(batch)) == Some(true)
     }
 
     /// Deletes some expired keys of `vnodes`, by ordinary entries. Returns whether more are due, or

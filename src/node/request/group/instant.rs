@@ -23,13 +23,13 @@ impl Executor {
         group: &LinearGroup,
         vnodes: Vec<VnodeId>,
     ) -> Option<PointInTime> {
-        let (leader, mut batch) = (group.serving_executor()?, self.batch());
+        let (leader, mut batch) = (group.serving_scheduler()?, self.batch());
         let (collected, done) = (Arc::<PeerReplies>::default(), Arc::<ReplyQueue>::default());
         let lookup = PeerLookup::collecting(collected.clone(), 1, done.clone(), done.reserve());
         self.begin(&mut batch);
         // A script may hold a lock for long.
         let taken = spawn_blocking(move || {
-            let instant = leader.router.run_gated(&mut batch, false, |batch| {
+            let instant = leader.run_gated(&mut batch, false, |batch| {
                 let reply_to = ReplyTo::Lookup(Arc::new(lookup));
                 batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(CONFIRMED));
                 let _one = leader.local.lock_exclusive_if_multi(&vnodes);

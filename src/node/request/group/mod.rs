@@ -1,15 +1,14 @@
 //! Requests for keys of level `linear`.
 //!
 //! ```text
-//!  request ─► its group ─┬─ this node serves ─► the group's executor ─► output held until commit
+//!  request ─► its group ─┬─ this node serves ─► the group's scheduler ─► output held until commit
 //!                        ├─ another leads ────► forwarded
 //!                        ├─ a leader is due ──► queued, in order
 //!                        └─ none for long ────► CLUSTERDOWN
 //! ```
 //!
-//! A group has a store, a WAL and an [`Executor`] of its own, which sees a cluster of one node. So
-//! every command runs as it does on a single node, and replication streams, repair and hinted
-//! handoff never meet a group's keys.
+//! A group has a store, a WAL and a [`Scheduler`] of its own. So every command runs as it does on a
+//! single node, and replication streams, repair and hinted handoff never meet a group's keys.
 
 pub(super) mod dispatch;
 pub(super) mod gated;
@@ -25,9 +24,9 @@ use kvorum_base::id::VnodeId;
 use kvorum_base::limits::VNODES_MAX;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_ring::topology::groups::{GroupId, GroupSpec};
-use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::lock::RwLock;
 
-use super::Executor;
+use super::scheduler::Scheduler;
 use super::shard::HomeCache;
 
 use slot_locks::{LockWaiters, SharedTxnTable};
@@ -47,8 +46,8 @@ pub struct LinearGroup {
     pub(crate) lock_waiters: Arc<LockWaiters>,
     /// What this node knows of it as the home of requests across groups.
     pub(crate) as_home: HomeCache,
-    /// Where requests go, and the executor of the loaded store, if there is one.
-    state: RwLock<(GroupRoute, Option<Arc<Executor>>)>,
+    /// Where requests go, and the scheduler of the loaded store, if there is one.
+    state: RwLock<(GroupRoute, Option<Arc<Scheduler>>)>,
 }
 
 impl LinearGroup {
@@ -79,29 +78,28 @@ impl LinearGroup {
         self.queue.wake.notify_one();
     }
 
-    /// The executor of the loaded store, on any replica.
-    pub fn executor(&self) -> Option<Arc<Executor>> {
+    /// The scheduler of the loaded store, on any replica.
+    pub(crate) fn scheduler(&self) -> Option<Arc<Scheduler>> {
         self.state.read().1.clone()
     }
 
-    /// That executor, if this node is the leader and no request waits.
-    pub(crate) fn serving_executor(&self) -> Option<Arc<Executor>> {
+    /// That scheduler, if this node is the leader and no request waits.
+    pub(crate) fn serving_scheduler(&self) -> Option<Arc<Scheduler>> {
         match &*self.state.read() {
-            (GroupRoute::Serve, executor) if !self.queue.is_active() => executor.clone(),
+            (GroupRoute::Serve, scheduler) if !self.queue.is_active() => scheduler.clone(),
             _ => None,
         }
     }
 
-    pub(crate) fn set_executor(&self, executor: Option<Arc<Executor>>) {
-        self.state.write().1 = executor;
+    pub(crate) fn set_scheduler(&self, scheduler: Option<Arc<Scheduler>>) {
+        self.state.write().1 = scheduler;
     }
 }
 
-/// What distinguishes the executor of a group from that of the node.
+/// What distinguishes the local executor of a group from that of the node.
 pub(crate) struct GroupScope {
     pub(crate) spec: GroupSpec,
     pub(crate) gate: Arc<CommandGate>,
-    topology_lock: Mutex<()>,
     /// Set if the group is a shard.
     txns: Option<Arc<SharedTxnTable>>,
 }
@@ -153,10 +151,10 @@ impl LinearGroups {
         self.contains(vnode).then(|| self.find(|spec| spec.vnodes.contains(&vnode.0)))?
     }
 
-    /// The executor of the default keyspace, if that is one group which this node serves without
+    /// The scheduler of the default keyspace, if that is one group which this node serves without
     /// delay.
-    pub(crate) fn serving_leader(&self) -> Option<Arc<Executor>> {
-        self.of_vnode(VnodeId(0)).filter(|group| group.spec.shard.is_none())?.serving_executor()
+    pub(crate) fn serving_leader(&self) -> Option<Arc<Scheduler>> {
+        self.of_vnode(VnodeId(0)).filter(|group| group.spec.shard.is_none())?.serving_scheduler()
     }
 
     pub(crate) fn by_id(&self, id: GroupId) -> Option<Arc<LinearGroup>> {

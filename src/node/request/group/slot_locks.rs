@@ -27,7 +27,7 @@ use crate::common::held_output::WaitingQueue;
 use crate::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of};
 use crate::request::inflight::error_reply;
 use crate::request::local::LocalExecutor;
-use crate::request::router::Router;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
@@ -192,7 +192,7 @@ impl LocalExecutor {
         key: &[u8],
         visit: impl FnOnce(Vec<(Vec<u8>, Vec<u8>)>) -> Result<T, String>,
     ) -> Result<T, String> {
-        self.engine.store.txn(&[self.cluster.vnode_of(key)], UnixMs(0), |txn| {
+        self.engine.store.txn(&[self.role.vnode_of(key)], UnixMs(0), |txn| {
             txn.load(key).map_err(|why| why.to_string())?;
             let view = txn.view(key);
             let all = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
@@ -231,7 +231,7 @@ impl LocalExecutor {
     }
 }
 
-impl Router {
+impl Scheduler {
     /// Queues a request whose slots are [contended](LocalExecutor::is_contended).
     #[cold]
     pub(in crate::request) fn wait_for_locks(
@@ -253,16 +253,29 @@ impl Router {
         RequestOutcome::Pending(progress)
     }
 
-    /// Runs the requests of `group` whose slots have become free, and fails those that are late. If
+    /// Runs a waiter, in a batch that has passed the gate.
+    fn take_turn(&self, batch: &mut Batch, waiting: DeferredRequest, vnode: VnodeId) {
+        let writes = waiting.request.with(|request| request.writes());
+        let run = |batch: &mut Batch| {
+            waiting.resume(&self.local, batch, &mut |batch, request, out, take| {
+                Some(self.coordinate_in_turn(batch, VnodeRequest { request, vnode }, out, take))
+            })
+        };
+        self.run_gated(batch, writes, run).expect("the batch has a permit");
+    }
+}
+
+impl LinearGroup {
+    /// Runs its requests whose slots have become free, and fails those that are late. If
     /// this node does not serve it any more, they go back to the front of its queue.
-    pub(crate) fn serve_lock_waiters(&self, batch: &mut Batch, group: &LinearGroup) {
-        let (waiters, executor) = (&group.lock_waiters, group.executor());
+    pub(crate) fn serve_lock_waiters(&self, batch: &mut Batch) {
+        let (waiters, scheduler) = (&self.lock_waiters, self.scheduler());
         let all = std::mem::take(&mut waiters.state.lock().0);
         let (mut kept, mut earlier) = (VecDeque::new(), SlotCounts::default());
         let (mut returned, mut ended) = (VecDeque::new(), Vec::new());
         for waiter in all {
-            let leader = executor.as_ref().filter(|_| returned.is_empty());
-            let leader = leader.filter(|it| it.router.run_gated(batch, false, |_| ()).is_some());
+            let leader = scheduler.as_ref().filter(|_| returned.is_empty());
+            let leader = leader.filter(|it| it.run_gated(batch, false, |_| ()).is_some());
             let is_free = |local: &LocalExecutor| {
                 !earlier.overlaps(&waiter.slots)
                     && local.require_unlocked(|| waiter.slots.clone()).is_ok()
@@ -273,7 +286,7 @@ impl Router {
             };
             match leader {
                 Some(leader) if is_free(&leader.local) => {
-                    leader.router.take_turn(batch, waiter.waiting, waiter.vnode);
+                    leader.take_turn(batch, waiter.waiting, waiter.vnode);
                 }
                 Some(leader)
                     if batch.monotonic < waiter.waiting.routing_deadline
@@ -294,23 +307,12 @@ impl Router {
             }
             ended.push(waiter.slots);
         }
-        group.queue.put_back(returned);
+        self.queue.put_back(returned);
         let (queue, counts) = &mut *waiters.state.lock();
         ended.iter().for_each(|slots| counts.remove(slots));
         waiters.count.fetch_sub(ended.len(), Ordering::SeqCst);
         kept.append(queue);
         *queue = kept;
-    }
-
-    /// Runs a waiter, in a batch that has passed the gate.
-    fn take_turn(&self, batch: &mut Batch, waiting: DeferredRequest, vnode: VnodeId) {
-        let writes = waiting.request.with(|request| request.writes());
-        let run = |batch: &mut Batch| {
-            waiting.resume(&self.local, batch, &mut |batch, request, out, take| {
-                Some(self.coordinate_in_turn(batch, VnodeRequest { request, vnode }, out, take))
-            })
-        };
-        self.run_gated(batch, writes, run).expect("the batch has a permit");
     }
 }
 

@@ -36,7 +36,6 @@ use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_causality::summary::ObservedEntry;
 use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::flags::Flag;
-use kvorum_coordinator::data_limits::PeerQuota;
 use kvorum_coordinator::operation::{self, Effect, KeySnapshots};
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::quorum_round::QuorumFailure;
@@ -45,7 +44,6 @@ use kvorum_metrics::counters::Metrics;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_runtime::lock::Mutex;
-use kvorum_storage::store::eviction::Victim;
 use kvorum_storage::store::lock_wait::pause_for_locks;
 use kvorum_storage::store::vnode_read::VnodeRead;
 
@@ -198,9 +196,6 @@ pub struct QuorumCoordinator {
     pub(super) operations: OperationTable,
     pub(super) key_queues: KeyQueues,
     pub(super) hedge: HedgeTimers,
-    /// The keys to evict next.
-    pub(super) victims: Mutex<Vec<Victim>>,
-    pub(super) peer_quota: Mutex<PeerQuota>,
 }
 
 impl QuorumCoordinator {
@@ -472,7 +467,9 @@ impl QuorumCoordinator {
             let admitted = AdmittedRequest::new(task, RequestForm::Unknown, (w, work.w));
             let admitted = AdmittedRequest { operation: Some(slab_key), ..admitted };
             let once = |batch: &mut Batch| {
-                batch.with_loads_under_locks(|batch| admitted.run(self, batch, &mut out))
+                batch.with_loads_under_locks(|batch| {
+                    admitted.run(&self.local, self, batch, &mut out)
+                })
             };
             self.local.run_timed(batch, origin.as_ref(), request, |batch| {
                 ran = self.engine.run_loading_unless_locked(batch, once).transpose();

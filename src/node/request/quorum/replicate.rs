@@ -50,7 +50,7 @@ impl QuorumCoordinator {
         let admitted =
             AdmittedRequest::new(task, RequestForm::Unknown, (plan.effective.w, plan.contract_w));
         let admitted = AdmittedRequest { fallbacks: &plan.fallbacks, ..admitted };
-        let outcome = admitted.run_and_reply(self, batch, out, reply_to)?;
+        let outcome = admitted.run_and_reply(&self.local, self, batch, out, reply_to)?;
         if request.writes() && !batch.records.ends.is_empty() {
             self.count_sloppy_write(vnode, &plan.fallbacks);
         }

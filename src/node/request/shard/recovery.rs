@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::request::Executor;
 use crate::request::group::LinearGroup;
+use crate::request::scheduler::Scheduler;
 use kvorum_base::time::MonotonicMs;
 use kvorum_linear::txn::TxnRule;
 use kvorum_linear::txn::message::{PartHeader, PartOp, PartStatus, TxnId};
@@ -78,11 +79,11 @@ impl Executor {
             spawn(async move { client.send_finished(shard).await });
         }
         // A new leader must find the locks even if it gets no command.
-        let is_loaded = |leader: &Arc<Executor>| {
+        let is_loaded = |leader: &Arc<Scheduler>| {
             let term = leader.local.scope.as_ref().and_then(|scope| scope.gate.term());
             term.is_some_and(|term| leader.local.load_txns(term))
         };
-        let leader = group.serving_executor().filter(is_loaded);
+        let leader = group.serving_scheduler().filter(is_loaded);
         let Some(txns) = leader.and_then(|it| it.local.txns().cloned()) else { return };
         let is_gone = |id: TxnId| self.replication.run_of(id.node) != Some(id.run);
         let patience_ms = self.patience().as_millis() as u64;

@@ -104,7 +104,7 @@ impl StrayKeyMover {
     /// Whether this node decides about `vnode`, and has all of it and the cluster's keyspaces.
     fn is_in_charge(&self, vnode: VnodeId) -> bool {
         let node = &self.client.node;
-        (!self.has_coordinator(vnode) || node.coordinator.evicts_from(vnode))
+        (!self.has_coordinator(vnode) || node.router.scheduler.evicts_from(vnode))
             && node.cluster.is_quorum_eligible(&node.engine)
             && node.cluster.topology().prefix_move().is_none()
             && node.cluster.unsettled.read(PendingSync::is_fully_synced)

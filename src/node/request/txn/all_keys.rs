@@ -33,8 +33,8 @@ impl TxnExecutor<'_, '_> {
         };
         let database = Database(database);
         self.read_commit = None;
-        let routes = &self.executor.cluster.routes;
-        let count = if is_part { routes.vnodes() } else { routes.main_vnodes() };
+        let (main, all) = self.executor.role.vnode_counts();
+        let count = if is_part { all } else { main };
         let vnodes: Vec<VnodeId> = self.executor.own_vnodes().map(VnodeId).collect();
         if let Err(why) = self.lock_all(&vnodes, is_part) {
             return out.error(why);

@@ -199,25 +199,6 @@ pub(in crate::request) fn may_be_silent(request: &Request<'_>) -> bool {
 }
 
 impl Scripting {
-    /// The long-running script that a request for these keys must wait for, if any.
-    pub(in crate::request) fn busy_script_among<'k>(
-        &self,
-        spec: &Spec,
-        keys: impl Iterator<Item = &'k [u8]>,
-    ) -> Option<BusyStatus> {
-        let mut keys = keys.peekable();
-        let has_all_keys =
-            matches!(spec.run, ExecKind::Atomic(AtomicCommand::One)) && keys.peek().is_none();
-        if has_all_keys
-            || self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_))
-        {
-            // Transactions run one at a time, even those that have locked no vnode.
-            return self.busy_scripts.find_script(|_| true);
-        }
-        let mut vnodes = keys.map(|key| self.cluster.vnode_of(key));
-        vnodes.find_map(|wanted| self.busy_scripts.find(|vnode| vnode == wanted))
-    }
-
     /// Sets the time after which requests for a script's keys get BUSY; zero: never.
     pub fn set_busy_after(&self, after: Duration) {
         self.busy_scripts.busy_after_ms.store(after.as_millis() as u64, Ordering::Relaxed);
@@ -297,6 +278,23 @@ impl LocalExecutor {
             || is_txn
                 && (store.lock_unless_busy(&self.exclusive_txn).is_none() || store.is_busy(vnode))
             || self.engine.any_vnode(request, vnode, |vnode| store.is_busy(vnode))
+    }
+
+    /// The long-running script that a request for these keys must wait for, if any.
+    pub(in crate::request) fn busy_script_among<'k>(
+        &self,
+        spec: &Spec,
+        keys: impl Iterator<Item = &'k [u8]>,
+    ) -> Option<BusyStatus> {
+        let mut keys = keys.peekable();
+        let has_all_keys =
+            matches!(spec.run, ExecKind::Atomic(AtomicCommand::One)) && keys.peek().is_none();
+        if has_all_keys || self.role.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
+            // Transactions run one at a time, even those that have locked no vnode.
+            return self.scripting.busy_scripts.find_script(|_| true);
+        }
+        let mut vnodes = keys.map(|key| self.role.vnode_of(key));
+        vnodes.find_map(|wanted| self.scripting.busy_scripts.find(|vnode| vnode == wanted))
     }
 }
 

@@ -151,21 +151,21 @@ const SEARCHED_KEYS_MAX: usize = 16;
 impl LocalExecutor {
     /// Whether one node coordinates all keys, so that any of them can be changed atomically.
     pub fn is_together(&self) -> bool {
-        self.cluster.routes.is_together() && !self.cluster.key_placement().uses_keyspace_rings()
+        self.role.is_together() && !self.role.key_placement().uses_keyspace_rings()
     }
 
     /// Checks that one node coordinates all of these sorted vnodes.
     pub(super) fn check_together(&self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
-        let homes = self.cluster.key_placement();
+        let homes = self.role.key_placement();
         match *vnodes {
             // The node has routed only this shard's keys here.
             _ if self.txns().is_some() => Ok(()),
             [first, .., last] if homes.ring_at(first) != homes.ring_at(last) => {
                 Err(CROSS_RING_ERROR)
             }
-            [first, ..] if !self.cluster.is_together_at(first) => {
+            [first, ..] if !self.role.is_together_at(first) => {
                 // The keys may be in a keyspace that this node does not know yet.
-                let is_unsure = self.engine.is_loading() || self.cluster.may_lack_topology();
+                let is_unsure = self.engine.is_loading() || self.role.may_lack_topology();
                 Err(if is_unsure { TOPOLOGY_AWAITED } else { CROSSSLOT })
             }
             _ => Ok(()),
@@ -175,8 +175,8 @@ impl LocalExecutor {
     /// Records that a request over several slots of these vnodes is served, which the layout
     /// `spread` would reject.
     fn record_cross_slot(&self, vnodes: &[VnodeId]) {
-        if vnodes.first().is_some_and(|vnode| vnode.0 < self.cluster.routes.main_vnodes()) {
-            self.cluster.require_together();
+        if vnodes.first().is_some_and(|vnode| vnode.0 < self.role.vnode_counts().0) {
+            self.role.require_together();
         }
     }
 
@@ -191,18 +191,18 @@ impl LocalExecutor {
     pub(super) fn may_read_any_key(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         request.spec.flags.has(Flag::Movablekeys)
             && has_key_patterns(request.spec, request.args)
-            && self.cluster.is_together_at(vnode)
+            && self.role.is_together_at(vnode)
     }
 
     /// Whether a transaction may change these vnodes. A power loss may cut off more of one lane
     /// than of another, which only other nodes can repair.
     pub(super) fn can_change_atomically(&self, vnodes: &[VnodeId]) -> bool {
-        self.cluster.routes.members() > 1 || self.engine.store.is_one_lane(vnodes)
+        self.role.has_peers() || self.engine.store.is_one_lane(vnodes)
     }
 
     /// The vnodes of a request's keys, sorted and deduplicated.
     pub(super) fn vnodes_of(&self, request: &Request<'_>) -> Vec<VnodeId> {
-        sorted_vnodes(keys_of(request).map(|key| self.cluster.vnode_of(key)))
+        sorted_vnodes(keys_of(request).map(|key| self.role.vnode_of(key)))
     }
 
     /// The vnode by which a request is routed, or `None` if it has no keys. `Err` says why its keys
@@ -218,14 +218,14 @@ impl LocalExecutor {
         self.check_cross_slot(&vnodes)?;
         match vnodes.first() {
             // It may touch undeclared keys.
-            None if self.cluster.routes.is_together() => Ok(Some(VnodeId(0))),
+            None if self.role.is_together() => Ok(Some(VnodeId(0))),
             first => Ok(first.copied()),
         }
     }
 
     /// Whether the keys of a request are in several vnodes.
     pub(super) fn spans_vnodes(&self, request: &Request<'_>) -> bool {
-        let mut vnodes = keys_of(request).map(|key| self.cluster.vnode_of(key));
+        let mut vnodes = keys_of(request).map(|key| self.role.vnode_of(key));
         let first = vnodes.next();
         vnodes.any(|vnode| Some(vnode) != first)
     }
@@ -245,12 +245,12 @@ impl LocalExecutor {
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
         let mut keys = Vec::new();
-        self.cluster.locate_keys(&request.command(), &mut keys);
+        self.role.locate_keys(&request.command(), &mut keys);
         let vnodes = &match self.txns().is_some() && wanted_slots(request) == SlotSet::All {
             true => self.own_vnodes().map(VnodeId).collect(),
             false => sorted_vnodes(keys.iter().map(|one| one.vnode)),
         };
-        let quorum = self.cluster.quorum_for(request);
+        let quorum = self.role.quorum_for(request);
         LocalTxn { request, body: &TxnBody::Request, keys: &keys, vnodes, quorum }
             .run(self, batch, out)
     }
@@ -260,18 +260,61 @@ impl LocalExecutor {
     pub(super) fn refresh_clocks(&self, batch: &mut Batch) {
         if self.scope.is_none() {
             batch.now = batch.now.max(crate::common::clock::now());
-            batch.monotonic = self.cluster.monotonic_now();
+            batch.monotonic = self.role.monotonic_now();
         }
     }
 
     /// Combines a transaction's writes to these vnodes into one change.
     pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId]) {
         batch.records.is_txn = true;
-        if self.cluster.routes.members() > 1 {
+        if self.role.has_peers() {
             batch.records.combine();
         }
         self.signal_changes(batch);
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
+    }
+
+    /// Calls `execute` with a command as a transaction. If its keys are in several slots, one node
+    /// must coordinate them all.
+    pub(super) fn with_txn_task(
+        &self,
+        request: &Request<'_>,
+        out: &mut Reply,
+        execute: &mut dyn FnMut(VnodeRequest<'_, '_>, &mut Reply) -> RequestOutcome,
+    ) -> RequestOutcome {
+        if request.can_block() {
+            let vnodes = self.vnodes_of(request);
+            if let Err(why) = self.check_together(&vnodes) {
+                return reply_error(out, why);
+            }
+            self.record_cross_slot(&vnodes);
+            let key = keys_of(request).next().expect("a blocking command has keys");
+            let task = VnodeRequest { request, vnode: self.role.vnode_of(key) };
+            return execute(task, out);
+        }
+        with_single_command_txn(request, |request| match self.routing_vnode(request) {
+            Ok(vnode) => {
+                let vnode = vnode.expect("it has keys");
+                let task = VnodeRequest { request, vnode };
+                execute(task, out)
+            }
+            Err(why) => reply_error(out, why),
+        })
+    }
+
+    /// Runs a transaction that can touch no key, so nothing is cold and nothing changes.
+    pub(super) fn run_keyless_txn(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        let mark = out.bytes.len();
+        match self.run_txn(batch, request, out) {
+            Ok(()) => self.finish_reply(batch, mark, out, reply_to),
+            Err(_) => reply_error(out, "ERR a script without keys needs none"),
+        }
     }
 }
 
@@ -291,8 +334,7 @@ impl Router {
                 .is_some_and(supports_txns)
     }
 
-    /// Runs a command as a transaction. If its keys are in several slots, one node must coordinate
-    /// them all.
+    /// Routes a command as a transaction.
     pub(super) fn execute_as_txn(
         &self,
         batch: &mut Batch,
@@ -300,37 +342,8 @@ impl Router {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        if request.can_block() {
-            let vnodes = self.local.vnodes_of(request);
-            if let Err(why) = self.local.check_together(&vnodes) {
-                return reply_error(out, why);
-            }
-            self.local.record_cross_slot(&vnodes);
-            let key = keys_of(request).next().expect("a blocking command has keys");
-            let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key) };
-            return self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to);
-        }
-        with_single_command_txn(request, |request| match self.local.routing_vnode(request) {
-            Ok(vnode) => {
-                let vnode = vnode.expect("it has keys");
-                let task = VnodeRequest { request, vnode };
-                self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
-            }
-            Err(why) => reply_error(out, why),
-        })
-    }
-
-    /// Makes one non-blocking attempt at a blocking command whose keys span vnodes.
-    pub(super) fn coordinate_as_txn(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        with_single_command_txn(task.request, |request| match self.local.routing_vnode(request) {
-            Ok(_) => self.coordinate_now(batch, VnodeRequest { request, ..task }, out, reply_to),
-            Err(why) => reply_error(out, why),
+        self.local.with_txn_task(request, out, &mut |task, out| {
+            self.execute_at(batch, task, ForwardMode::WHOLE, out, reply_to)
         })
     }
 }
@@ -346,7 +359,7 @@ impl LocalTxn<'_> {
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
         let (LocalTxn { request, body, keys, vnodes, quorum }, now) = (*self, batch.now);
-        let LocalExecutor { cluster, engine, .. } = executor;
+        let LocalExecutor { role, engine, .. } = executor;
         batch.records.clear();
         batch.records.is_txn = true;
         if unlikely!(!batch.txn_messages.is_empty() || !batch.slow.is_empty()) {
@@ -354,8 +367,7 @@ impl LocalTxn<'_> {
             batch.slow.clear();
         }
         let home = vnodes.first().copied().unwrap_or_else(|| VnodeId(executor.own_vnodes().start));
-        let (ring, owns_ring) =
-            (cluster.key_placement().ring_at(home), cluster.is_together_at(home));
+        let (ring, owns_ring) = (role.key_placement().ring_at(home), role.is_together_at(home));
         let what =
             if let ExecKind::Atomic(what) = request.spec.run { what } else { AtomicCommand::One };
         let is_script =
@@ -655,11 +667,11 @@ impl TxnExecutor<'_, '_> {
         spec: &Spec,
         args: &[&[u8]],
     ) -> Result<(), &'static str> {
-        let cluster = &self.executor.cluster;
-        let homes = cluster.key_placement();
+        let role = &self.executor.role;
+        let homes = role.key_placement();
         for index in spec.key_positions(args).into_iter().flatten() {
             if !homes.is_main_ring_only() {
-                if homes.ring_at(cluster.vnode_of(args[index])) != self.ring {
+                if homes.ring_at(role.vnode_of(args[index])) != self.ring {
                     return Err(
                         "ERR Script attempted to access a key of a keyspace with another N or LAYOUT",
                     );
@@ -671,7 +683,7 @@ impl TxnExecutor<'_, '_> {
                     );
                 }
             }
-            self.check_contract(cluster.quorum_of(args[index]))?;
+            self.check_contract(Some(args[index]))?;
             // Any other slot of a shard may be locked.
             let is_declared = || {
                 let slot = slot_of(args[index]);
@@ -690,12 +702,12 @@ impl TxnExecutor<'_, '_> {
         Ok(())
     }
 
-    /// Checks that the transaction's quorum covers that of the keys that it is about to access.
+    /// Checks that the transaction's quorum covers that of `key`, or else of any key.
     ///
     /// # Errors
     /// It does not; the text of the error reply.
-    pub(super) fn check_contract(&self, quorum: Quorum) -> Result<(), &'static str> {
-        match self.quorum.covers(quorum) {
+    pub(super) fn check_contract(&self, key: Option<&[u8]>) -> Result<(), &'static str> {
+        match self.executor.role.is_covered(self.quorum, key) {
             true => Ok(()),
             false => Err(
                 "ERR Script attempted to access an undeclared key of a keyspace that asks for more copies",
@@ -732,7 +744,7 @@ impl TxnExecutor<'_, '_> {
         if spec.has_one_key(args)
             && !self.write.events.classes.contains(EventClass::Miss)
             && let Some(mut keys) =
-                self.txn.write_vnode(self.executor.cluster.locate(args[1], slot).vnode)
+                self.txn.write_vnode(self.executor.role.locate(args[1], slot).vnode)
             && self.write.run(&mut keys, (spec, args), (self.now, self.random), out).is_ok()
         {
             return;
@@ -748,7 +760,7 @@ impl TxnExecutor<'_, '_> {
             && spec.flags.has(Flag::Movablekeys)
             && has_cross_slot_pattern(spec, args)
         {
-            self.executor.cluster.require_together();
+            self.executor.role.require_together();
         }
         match spec.run {
             ExecKind::Slot(_) => self.run_handler(spec, args, out),

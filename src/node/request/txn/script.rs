@@ -134,17 +134,13 @@ impl Scripting {
     }
 
     /// The same caches and running scripts, for the executor of a group.
-    pub(in crate::request) fn for_group(
-        &self,
-        engine: &Arc<Engine>,
-        cluster: &Arc<Cluster>,
-    ) -> Scripting {
+    pub(in crate::request) fn for_group(&self, engine: &Arc<Engine>) -> Scripting {
         Scripting {
             scripts: self.scripts.clone(),
             libraries: self.libraries.clone(),
             busy_scripts: self.busy_scripts.clone(),
             info: self.info.clone(),
-            ..Scripting::new(engine, cluster, self.request_timeout_ms)
+            ..Scripting::new(engine, &self.cluster, self.request_timeout_ms)
         }
     }
 
@@ -414,7 +410,7 @@ impl ScriptHost<'_, '_, '_> {
 
     #[inline]
     fn run(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> CallOutcome {
-        let placement = self.txn.executor.cluster.key_placement();
+        let placement = self.txn.executor.role.key_placement();
         if spec.has_one_key(args)
             && is_stored_verbatim(self.database, args[1], placement)
             && let slot @ Some(_) = self.txn.declared_slot(args[1])
@@ -430,7 +426,7 @@ impl ScriptHost<'_, '_, '_> {
     fn run_any(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> CallOutcome {
         match spec.run {
             ExecKind::Slot(_) | ExecKind::PerKey { .. } => {
-                let key_placement = self.txn.executor.cluster.key_placement();
+                let key_placement = self.txn.executor.role.key_placement();
                 let renamed = match KeyRewrite::for_request(
                     spec,
                     args,
@@ -452,9 +448,8 @@ impl ScriptHost<'_, '_, '_> {
                 self.publish_locked_vnodes();
             }
             ExecKind::FanOut(whole) => {
-                let strictest = self.txn.executor.cluster.strictest();
                 if spec.flags.has(Flag::Write)
-                    && let Err(why) = self.txn.check_contract(strictest)
+                    && let Err(why) = self.txn.check_contract(None)
                 {
                     return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
@@ -638,8 +633,7 @@ impl TxnExecutor<'_, '_> {
         let denied = ScriptDenial::new(denial, &user.name, spec, args);
         let report = |request| executor.pubsub.report_script_denial(request, &denied.encode());
         if !events.forwarded.is_some_and(report) {
-            let routes = &executor.cluster.routes;
-            let node = routes.node(self.origin.unwrap_or(routes.me()));
+            let node = executor.role.node(self.origin);
             let client = events.session.as_deref().filter(|_| events.forwarded.is_none());
             executor.access.record_denial(denied.of_client(client, node));
         }
