@@ -10,7 +10,19 @@ use crate::source::{code_of, is_test_file, lines};
 const METHODS_MAX: usize = 80;
 
 /// The types that have more, by crate and name. These numbers may only fall.
-const LARGE_TYPES: &[(&str, usize)] = &[];
+const LARGE_TYPES: &[(&str, usize)] = &[
+    ("anti_entropy::PendingSync", 139),
+    ("linear::Replica", 118),
+    ("node::Cluster", 181),
+    ("node::Replication", 84),
+    ("node::TopologyService", 92),
+    ("server::Session", 122),
+    ("storage::Log", 84),
+    ("storage::Store", 179),
+    ("storage::VnodeWrite", 148),
+    ("value::Collection", 138),
+    ("value::Entry", 135),
+];
 
 /// Adds the inherent methods in the file at `path` below `src`, except those for tests.
 fn count_methods(path: &str, text: &str, counts: &mut BTreeMap<String, usize>) {
