@@ -669,3 +669,23 @@ fn sweeps_append_a_limited_amount_between_two_writes() {
     }
     assert!(store.used() <= 4 << 20, "{}", store.used());
 }
+
+#[test]
+fn eviction_is_urgent_only_well_above_the_limit_and_the_backlog() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = started_store(dir.path());
+    for nth in 0..1_000u32 {
+        store.write(VnodeId(0), NOW, |keys| {
+            keys.put_plain(&nth.to_le_bytes(), b"value", store.actor(), &mut BytesMut::new())
+        });
+    }
+    let used = store.measure(false).memory;
+    let is_urgent_at = |percent: usize| {
+        let memory = used * percent / 100;
+        store.set_eviction_limit(Some(EvictionLimit { memory, spills: false, log_excess: 0 }));
+        store.is_eviction_urgent()
+    };
+    assert_eq!([99, 95].map(is_urgent_at), [false, true]);
+    store.set_eviction_backlog(true);
+    assert!(!is_urgent_at(50));
+}
