@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::Backups;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::wire::Cursor;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_ring::contract::majority;
 
-use super::BackupTolerance;
 use super::message::{BackupRequest, CopyRank, CopyState};
+use super::{BackupTolerance, Backups};
 
 /// Where a backup reads.
 #[derive(Default)]

@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Backups;
 use crate::cluster::capabilities::Capability;
 use crate::common::clock;
 use kvorum_base::id::{NodeId, VnodeId};
@@ -22,7 +21,7 @@ use kvorum_transfer::backup::records::KeyBlock;
 use super::message::{BackupRequest, CatalogKey, decode_block};
 use super::plan::BackupPlan;
 use super::source::{IDLE_MAX, INVALID_REQUEST};
-use super::{BackupTolerance, REPORT_KIND};
+use super::{BackupTolerance, Backups, REPORT_KIND};
 
 /// How long a member has for a request. It may wait for a script or for its disk.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(55);

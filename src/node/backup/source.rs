@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::Backups;
 use crate::common::clock;
 use crate::common::function_cache::LIBRARIES_KEY;
 use kvorum_anti_entropy::recovery::LossExtent;
@@ -26,6 +25,7 @@ use kvorum_transfer::backup::create::SOURCE_FAILED;
 use kvorum_transfer::backup::records::KeyBlock;
 use kvorum_value::view::ValueKind;
 
+use super::Backups;
 use super::backlog::BlockBacklog;
 use super::encoder::spawn_encoder;
 use super::message::{BackupRequest, CatalogKey, CopyRank, CopyState, encode_block};

@@ -21,13 +21,12 @@ use kvorum_raft::log::{LogIndex, Term};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;
 
-use super::DeferredRequest;
-use super::OwnedRequest;
 use super::batch::ReplyTo;
 use super::keyspace_events::Invalidation;
 use super::publish_batch::PendingMessage;
 use super::reply_queue::ReplyBytes;
 use super::run_replies::RunPart;
+use super::{DeferredRequest, OwnedRequest};
 
 /// The batches that wait for a group's driver, and its monotonic clock.
 #[derive(Debug)]

@@ -14,7 +14,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::exchange::ExchangeService;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::column_merge::ColumnMerge;
 use crate::common::reply_queue::ReplyBytes;
@@ -29,6 +28,7 @@ use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_runtime::lock::Mutex;
 
 use super::RepairService;
+use super::exchange::ExchangeService;
 use super::gc_watermark::TombstoneBacklog;
 
 /// Progress of a repair that an operator requested.

@@ -13,14 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::exchange_mailbox::ExchangeMailboxes;
 use crate::cluster::Cluster;
 use crate::common::clock;
 use crate::common::options::Options;
 use crate::engine::Engine;
-use crate::repair::gc_watermark::GcService;
-use crate::repair::pending_sync::PendingSyncDriver;
-use crate::repair::stream_barrier::StreamBarriers;
 use crate::replication::Replication;
 use crate::request::Executor;
 use kvorum_anti_entropy::cpu_budget::CpuBudget;
@@ -52,8 +48,12 @@ use kvorum_runtime::{debug, warn};
 use kvorum_storage::store::vnode_read::VnodeRead;
 
 use super::commands::{DivergenceCheck, Repair};
+use super::exchange_mailbox::ExchangeMailboxes;
+use super::gc_watermark::GcService;
 use super::held_entries::{HeldEntries, HeldOutput, HeldStep};
 use super::last_writes::find_last_writes;
+use super::pending_sync::PendingSyncDriver;
+use super::stream_barrier::StreamBarriers;
 use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
 
 /// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget

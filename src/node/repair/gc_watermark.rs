@@ -22,7 +22,6 @@ use crate::common::batch::Batch;
 use crate::common::clock;
 use crate::common::grace_period::GraceToken;
 use crate::engine::Engine;
-use crate::repair::pending_sync::PendingSyncDriver;
 use crate::replication::Replication;
 use crate::request::Executor;
 use kvorum_anti_entropy::author_progress::AuthorProgress;
@@ -44,6 +43,7 @@ use kvorum_value::entry::Entry;
 use kvorum_value::record::{Record, encode_full_state};
 
 use super::absent_peers::join_node_names;
+use super::pending_sync::PendingSyncDriver;
 
 /// Milliseconds between two watermark candidates; roughly the lifetime of a tombstone.
 const CANDIDATE_INTERVAL_MS: u64 = 2_048;

@@ -31,8 +31,7 @@ use kvorum_runtime::time::{Instant, sleep};
 use kvorum_storage::store::cold_read::ColdRecord;
 use kvorum_value::entry::Entry;
 
-use super::exchange::ExchangeService;
-use super::exchange::ExchangeSession;
+use super::exchange::{ExchangeService, ExchangeSession};
 use super::held_entries::{HeldOutput, HeldStep};
 
 /// No work is done while this much is queued on the link, which client traffic shares.

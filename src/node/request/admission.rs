@@ -4,15 +4,10 @@
 //! Invariant: no request runs on its coordinator without [`QuorumCoordinator::admit`], its own or
 //! that of a [permit](super::permit) that covers it. A group has [`Scheduler::admit_in_group`].
 
-use super::local::LocalExecutor;
-use super::run_detached;
 use crate::cluster::active_contracts::has_unnamed_keys;
-use crate::common::OwnedRequest;
-use crate::common::VnodeRequest;
 use crate::common::batch::{Batch, ReplyTo};
-use crate::common::{Request, RequestOutcome, reply_error};
+use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::WriteError;
-use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
@@ -24,7 +19,10 @@ use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::task::block_in_place;
 
+use super::local::LocalExecutor;
 use super::quorum::QuorumCoordinator;
+use super::run_detached;
+use super::scheduler::Scheduler;
 use super::txn::busy_script::is_script;
 use super::txn::is_read_only_txn;
 

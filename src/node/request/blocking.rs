@@ -30,7 +30,6 @@ use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::slab::SlabKey;
 use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::pubsub::monitor::RequestOrigin;
-use crate::request::scheduler::Scheduler;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::time::MonotonicMs;
 use kvorum_base::unlikely;
@@ -51,6 +50,7 @@ use kvorum_value::view::KeyReader;
 use super::inflight::Inflight;
 use super::invoke::run_keyless;
 use super::router::Router;
+use super::scheduler::Scheduler;
 use super::slowlog::with_caller;
 use super::{Executor, run_detached};
 

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use crate::common::batch::Batch;
-use crate::request::scheduler::Scheduler;
 use kvorum_base::eviction_policy::EvictionPolicy;
 use kvorum_base::id::VnodeId;
 use kvorum_ring::database::name_of;
@@ -16,6 +15,7 @@ use kvorum_runtime::time::sleep;
 use kvorum_storage::store::eviction::{EvictOutcome, PolicyLookup, Victim};
 
 use super::Executor;
+use super::scheduler::Scheduler;
 
 /// Victims per batch. Later batches and the node's timer do the rest.
 const VICTIMS_MAX: usize = 4_096;

@@ -17,14 +17,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{mem, ptr};
 
-use super::permit::Permits;
 use crate::cluster::Cluster;
 use crate::cluster::handover::StatusMessage;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo, take_once};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
-use crate::common::{DeferredRequest, Progress};
-use crate::common::{RequestOutcome, VnodeRequest};
+use crate::common::{DeferredRequest, Progress, RequestOutcome, VnodeRequest};
 use crate::replication::backpressure::LARGE;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::unlikely;
@@ -38,6 +36,7 @@ use kvorum_runtime::time::{Instant, sleep};
 
 use super::Executor;
 use super::blocking::reply_unblocked;
+use super::permit::Permits;
 use super::router::Router;
 
 /// Interval between checks whether earlier work has finished.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Each part calls only those to its right. Its weak `executor` is for the tasks that it spawns,
-//! which begin and commit batches of their own.
+//! which begin and commit batches of their own, and route a parked request again.
 
 pub mod admission;
 mod admitted;

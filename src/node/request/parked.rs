@@ -26,15 +26,15 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
-use crate::common::DeferredRequest;
-use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of};
+use crate::common::{
+    ColdKeys, DeferredRequest, OwnedRequest, Progress, Request, RequestOutcome, VnodeRequest,
+    keys_of,
+};
 use crate::replication::backpressure::CapacityWait;
 use crate::request::group::gated::LEADER_CHANGED;
 use crate::request::group::slot_locks::{SLOT_LOCKED, holds_locks, locks_some_slots, wanted_slots};
 use crate::request::inflight::error_reply;
-use crate::request::scheduler::Scheduler;
 use crate::request::txn::is_single_read;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::MonotonicMs;
@@ -49,6 +49,7 @@ use kvorum_value::mutation::Mutation;
 use super::Executor;
 use super::admission::{refuse, reply_refused};
 use super::router::Router;
+use super::scheduler::Scheduler;
 use super::txn::busy_script::{BusyStatus, POLL_INTERVAL, is_script};
 
 /// The pause before a request that has found a slot locked is run again.

@@ -4,10 +4,8 @@
 //! fallback replicas. Of a later request, only what differs from key to key is checked. Nothing is
 //! rejected here: a request without a permit is routed, and gets its error there.
 
-use super::admitted::{AdmittedRequest, RequestForm};
 use crate::common::batch::{Batch, TakeReplyTo};
-use crate::common::{LocatedKey, Request};
-use crate::common::{RequestOutcome, VnodeRequest};
+use crate::common::{LocatedKey, Request, RequestOutcome, VnodeRequest};
 use crate::engine::Engine;
 use crate::replication::backpressure::LARGE;
 use kvorum_base::id::VnodeId;
@@ -18,6 +16,7 @@ use kvorum_command::spec::flags::Flag;
 use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_resp::reply::Reply;
 
+use super::admitted::{AdmittedRequest, RequestForm};
 use super::router::Router;
 
 /// The admission of a request, which also holds for the next few that it [covers](Permit::covers).

@@ -15,7 +15,6 @@ use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::replication::Replication;
-use crate::request::scheduler::Scheduler;
 use kvorum_base::unlikely;
 use kvorum_command::spec::ExecKind;
 use kvorum_coordinator::admission::{AdmissionError, RouteDecision};
@@ -32,6 +31,7 @@ use super::locator::{GroupConflict, KeyLocator};
 use super::multi_key::MultiKeyCommand;
 use super::permit::Permits;
 use super::quorum::QuorumCoordinator;
+use super::scheduler::Scheduler;
 use super::shard::gather::GatherBudget;
 
 /// Approximate size of the reply to one part of a command.

@@ -16,14 +16,12 @@
 use std::mem;
 use std::sync::Arc;
 
-use super::admitted::{AdmittedRequest, Confirmation, RequestForm};
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::run_replies::{RunPart, RunReplies};
 use crate::common::{LocatedKey, Request, VnodeRequest};
 use crate::pubsub::monitor::RequestOrigin;
 use crate::replication::backpressure::LARGE;
-use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
@@ -37,9 +35,11 @@ use kvorum_linear::txn::slots::SlotSet;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 
+use super::admitted::{AdmittedRequest, Confirmation, RequestForm};
 use super::multi_key::MultiKeyCommand;
 use super::permit::{Permits, has_room};
 use super::router::Router;
+use super::scheduler::Scheduler;
 use super::txn::{LocalTxn, TxnBody, sorted_vnodes};
 
 /// The state of a connection's current run.

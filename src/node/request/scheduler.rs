@@ -10,11 +10,9 @@
 
 use std::sync::{Arc, Weak};
 
-use super::txn::with_single_command_txn;
 use crate::cluster::Cluster;
 use crate::common::batch::{Batch, TakeReplyTo};
-use crate::common::reply_error;
-use crate::common::{ColdKeys, RequestOutcome, VnodeRequest};
+use crate::common::{ColdKeys, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::replication::Replication;
 use kvorum_coordinator::data_limits::PeerQuota;
@@ -26,6 +24,7 @@ use super::admitted::{AdmittedRequest, RequestForm};
 use super::group::slot_locks::wanted_slots;
 use super::local::LocalExecutor;
 use super::quorum::QuorumCoordinator;
+use super::txn::with_single_command_txn;
 
 /// Decides when the requests for one store run, and which of its keys are evicted.
 pub(crate) struct Scheduler {

@@ -6,10 +6,9 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
-use crate::common::Request;
 use crate::common::batch::Batch;
 use crate::common::command_trace::SlowCommand;
-use crate::common::{Progress, RequestOutcome};
+use crate::common::{Progress, Request, RequestOutcome};
 use crate::pubsub::monitor::RequestOrigin;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::AtomicCommand;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::TopologyService;
 use crate::common::batch::ReplyTo;
 use crate::common::{Request, RequestOutcome, reply_error};
 use crate::linear::view::GroupView;
@@ -10,6 +9,7 @@ use kvorum_command::spec::parse::is_keyword;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::task::spawn;
 
+use super::TopologyService;
 use super::commands::with_error_code;
 
 impl TopologyService {

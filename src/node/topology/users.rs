@@ -15,7 +15,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::TopologyService;
 use crate::access::user_change::{UserChange, has_same_users};
 use crate::cluster::capabilities::Capability;
 use crate::common::batch::ReplyTo;
@@ -31,6 +30,7 @@ use kvorum_runtime::time::{Instant, sleep, timeout};
 use kvorum_runtime::{info, warn};
 use kvorum_storage::node_state::user_files::UserFile;
 
+use super::TopologyService;
 use super::commands::with_error_code;
 
 /// How long a change is tried again; longer than an election.

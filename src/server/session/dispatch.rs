@@ -21,7 +21,6 @@ use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_node::Node;
 use kvorum_node::common::batch::Batch;
 use kvorum_node::common::reply_queue::ReplyQueue;
-use kvorum_node::common::{Request, Submitted};
 use kvorum_node::request::run::{ReplyState, RunRequest};
 use kvorum_node::request::txn::TxnBody;
 use kvorum_resp::reply::Reply;
@@ -42,7 +41,7 @@ use crate::handlers::{
     acl, client, cluster, config, connection, functions, info, kv, latency, memory, persistence,
     pubsub, scripting, sentinel, slowlog, transaction,
 };
-use kvorum_node::common::{Progress, RequestOutcome};
+use kvorum_node::common::{Progress, Request, RequestOutcome, Submitted};
 
 impl Session {
     /// Runs one request. Its reply goes to `out`, or to the connection's reply queue now or later.

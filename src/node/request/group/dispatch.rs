@@ -4,19 +4,18 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::common::DeferredRequest;
-use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::held_output::LeaderForward;
 use crate::common::reply_queue::ReplyBytes;
-use crate::common::{OwnedRequest, Request, RequestOutcome, reply_error};
+use crate::common::{
+    DeferredRequest, OwnedRequest, Progress, Request, RequestOutcome, reply_error,
+};
 use crate::request::forward::Forwarder;
 use crate::request::inflight::error_reply;
 use crate::request::router::Router;
 use crate::request::{Executor, run_detached};
-use kvorum_base::id::MemberIndex;
-use kvorum_base::id::NodeId;
+use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_coordinator::blocked_queue::{UnblockReason, WaiterId};
 use kvorum_linear::replica::GroupRoute;
 use kvorum_peer::message::FwdStatus;

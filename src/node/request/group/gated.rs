@@ -6,12 +6,10 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::common::Progress;
 use crate::common::batch::{Batch, TakeReplyTo};
 use crate::common::held_output::{CommandGate, HeldOutput, HeldReply};
-use crate::common::reply_error;
 use crate::common::reply_queue::ReplyBytes;
-use crate::common::{Request, RequestOutcome, VnodeRequest};
+use crate::common::{Progress, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::request::Executor;
 use crate::request::inflight::error_reply;

@@ -20,11 +20,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use crate::common::DeferredRequest;
-use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::held_output::WaitingQueue;
-use crate::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of};
+use crate::common::{
+    ColdKeys, DeferredRequest, Progress, Request, RequestOutcome, VnodeRequest, keys_of,
+};
 use crate::request::inflight::error_reply;
 use crate::request::local::LocalExecutor;
 use crate::request::scheduler::Scheduler;

@@ -18,13 +18,13 @@ use std::sync::{Arc, Weak};
 use smallvec::{SmallVec, smallvec};
 
 use crate::cluster::Cluster;
-use crate::common::DONE;
-use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::slab::{Slab, SlabKey};
-use crate::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, locked_out};
+use crate::common::{
+    ColdKeys, DONE, OwnedRequest, Progress, Request, RequestOutcome, VnodeRequest, locked_out,
+};
 use crate::engine::Engine;
 use crate::pubsub::monitor::RequestOrigin;
 use crate::replication::Replication;

@@ -22,11 +22,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use crate::cluster::capabilities::Capability;
-use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
-use crate::common::{Request, RequestOutcome, keys_of, reply_error};
+use crate::common::{Progress, Request, RequestOutcome, keys_of, reply_error};
 use kvorum_base::time::MonotonicMs;
 use kvorum_command::args::blocking::is_null_reply;
 use kvorum_command::spec::ExecKind;

@@ -8,11 +8,10 @@
 //! They return to the client's node and are published from there, so they stay in order with the
 //! client's own PUBLISH commands. As for those, the reply waits for the subscribers' nodes.
 
-use crate::common::Progress;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::publish_batch::{ChannelKind, PendingMessage};
 use crate::common::reply_queue::ReplyBytes;
-use crate::common::{DONE, RequestOutcome};
+use crate::common::{DONE, Progress, RequestOutcome};
 use crate::request::local::LocalExecutor;
 use kvorum_command::spec::handler::Pubsub;
 use kvorum_peer::message::FwdStatus;
