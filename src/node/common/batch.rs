@@ -330,6 +330,8 @@ pub struct Batch {
     pub(crate) event_peers: SmallVec<[MemberIndex; 4]>,
     /// SLOWLOG entries of the current request.
     pub(crate) slow: Vec<SlowCommand>,
+    /// Whether it has run a client's write.
+    pub(crate) has_writes: bool,
     /// Bytes of the cold values that it has loaded, and of the large records that it has made.
     pub(crate) added_size: usize,
     /// Whether the client's fan-out reads leave out the vnodes that another node coordinates.
@@ -385,6 +387,7 @@ impl Batch {
             publishers: Vec::new(),
             event_peers: SmallVec::new(),
             slow: Vec::new(),
+            has_writes: false,
             added_size: 0,
             scans_own_slots: false,
             loads_under_locks: false,

@@ -84,6 +84,7 @@ impl<'r> AdmittedRequest<'r> {
             RequestForm::Unknown if request.writes() => local.run_locally(batch, task, out),
             RequestForm::Unknown => local.read_locally(batch, task, out),
         }?;
+        batch.has_writes |= request.writes();
         // The members are counted after the write, because a node may have joined meanwhile.
         if request.writes() && !batch.records.ends.is_empty() && !local.is_single_node() {
             if operation.is_some() || w > 1 || coordinator.cluster.routes.is_moving() {

@@ -20,8 +20,13 @@ use super::scheduler::Scheduler;
 /// Victims per batch. Later batches and the node's timer do the rest.
 const VICTIMS_MAX: usize = 4_096;
 
-/// Victims per step of a backlog: a few milliseconds of work.
-const BACKLOG_STEP: usize = 256;
+/// Victims per step of a backlog: about a millisecond of work. A client may wait for the steps of
+/// several tasks.
+const BACKLOG_STEP: usize = 64;
+
+/// Victims per batch unless eviction is urgent: after a client's write, and otherwise.
+const WRITER_STEP: usize = 256;
+const BYSTANDER_STEP: usize = 16;
 
 /// The pause between two such steps, and between two checks for a backlog.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
@@ -71,7 +76,7 @@ impl Scheduler {
     /// Data also grows by no batch's doing, as when a table grows or tombstones leave their buckets
     /// empty. So a batch evicts more than one step only if eviction is falling behind.
     fn evict(&self, batch: &mut Batch) -> bool {
-        let mut step = 0..BACKLOG_STEP;
+        let mut step = 0..if batch.has_writes { WRITER_STEP } else { BYSTANDER_STEP };
         self.evict_each(batch, |batch, policy_of| {
             let store = &self.engine.store;
             let exceeds = store.exceeds_eviction_limit()

@@ -219,7 +219,7 @@ impl Executor {
         batch.events.classes = self.pubsub.notify_classes();
         batch.events.is_tracked = self.pubsub.has_trackers();
         batch.events.answered.clear();
-        batch.added_size = 0;
+        (batch.has_writes, batch.added_size) = (false, 0);
     }
 }
 
