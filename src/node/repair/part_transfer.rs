@@ -75,11 +75,8 @@ impl ExchangeService {
         let (id, mut frame) = (self.register_transfer(session.peer, vnode, cost), BytesMut::new());
         Frame::PutWithWatermark { id, vnode, gc_watermark: &watermark.encode(), record }
             .encode(&mut frame);
-        self.metrics.exchange_bytes_sent.add(frame.len() as u64);
-        self.budget.lock().spend(frame.len());
-        self.replication.rate_limiter(session.peer).on_sent(cost);
         self.renew_exchange_lock(session.peer, vnode);
-        session.link.append(&frame, 0).ok().map(|_| id)
+        self.send_transfer((session.peer, &session.link), id, &frame, cost).then_some(id)
     }
 
     /// Whether a transfer is still unacknowledged. It will not time out: the merge takes as long as

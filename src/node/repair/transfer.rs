@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 
 use crate::common::clock;
+use crate::common::slab::SlabKey;
 use crate::replication::pending_rpc::{PendingRpc, SentEntries};
 use kvorum_anti_entropy::exchange::{Effect, respond_to_keys};
 use kvorum_anti_entropy::key_list::KeySpan;
@@ -415,10 +416,27 @@ impl ExchangeService {
         let number = self.register_transfer(peer, vnode, records.cost());
         let frames = records.frames(vnode, watermark, number);
         self.metrics.exchange_entries_sent.add(records.ends.len() as u64);
+        self.send_transfer((peer, link), number, &frames, records.cost())
+    }
+
+    /// Sends the `frames` of a registered transfer. Returns whether they were queued on the link.
+    pub(super) fn send_transfer(
+        &self,
+        (peer, link): (MemberIndex, &Outbox),
+        id: u64,
+        frames: &[u8],
+        cost: usize,
+    ) -> bool {
         self.metrics.exchange_bytes_sent.add(frames.len() as u64);
         self.budget.lock().spend(frames.len());
-        self.replication.rate_limiter(peer).on_sent(records.cost());
-        link.append(&frames, 0).is_ok()
+        self.replication.rate_limiter(peer).on_sent(cost);
+        let is_queued = link.append(frames, 0).is_ok();
+        if !is_queued {
+            // Otherwise it would fill the window of the next link until its deadline.
+            self.replication.pending_rpcs.lock().remove(SlabKey::of(id & !PUT_FROM_EXCHANGE));
+            self.replication.rate_limiter(peer).on_unacked_done(cost);
+        }
+        is_queued
     }
 
     /// Waits until what was read of `vnodes` is in the WAL. Returns whether it may be sent.
