@@ -127,6 +127,13 @@ pub enum WriteError {
     Misconf(String),
 }
 
+impl WriteError {
+    /// The flag of the commands that it rejects.
+    pub(super) const fn rejected_flag(&self) -> Flag {
+        if matches!(self, WriteError::Misconf(_)) { Flag::Write } else { Flag::Denyoom }
+    }
+}
+
 impl fmt::Display for WriteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -7,14 +7,14 @@
 use crate::cluster::active_contracts::has_unnamed_keys;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
-use crate::engine::WriteError;
+use crate::engine::{Engine, WriteError};
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_coordinator::admission::{AdmissionError, RequestTraits};
-use kvorum_coordinator::quorum::{EffectiveQuorum, QuorumOverride};
+use kvorum_coordinator::quorum::{EffectiveQuorum, Quorum, QuorumOverride};
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::task::block_in_place;
@@ -25,6 +25,7 @@ use super::run_detached;
 use super::scheduler::Scheduler;
 use super::txn::busy_script::is_script;
 use super::txn::is_read_only_txn;
+use super::txn::part::is_read_part;
 
 /// Why the coordinator does not run a request. Nothing was changed.
 #[derive(Debug)]
@@ -39,14 +40,28 @@ pub(super) enum Rejection {
 
 impl Rejection {
     /// All transactions count as writes, but one that only reads needs neither a write quorum nor a
-    /// writable disk.
-    pub(super) fn spares(&self, request: &Request<'_>) -> bool {
-        matches!(
-            self,
-            Rejection::Routing(AdmissionError::NoQuorum(_))
-                | Rejection::Write(WriteError::Misconf(_))
-        ) && is_read_only_txn(request)
+    /// writable disk. Whether a script writes shows only when it runs.
+    pub(super) fn spares(&self, request: &Request<'_>, engine: &Engine) -> bool {
+        let is_lone_script = matches!(
+            request.spec.run,
+            ExecKind::Atomic(AtomicCommand::Eval | AtomicCommand::FCall)
+        );
+        match self {
+            Rejection::Routing(AdmissionError::NoQuorum(_)) => is_read_only_txn(request),
+            Rejection::Write(WriteError::Misconf(_)) if is_lone_script => {
+                engine.log_error().is_some()
+            }
+            Rejection::Write(WriteError::Misconf(_)) => {
+                is_read_only_txn(request) || is_read_part(request)
+            }
+            _ => false,
+        }
     }
+}
+
+/// Whether reads consult other replicas, although writes do not.
+pub(super) fn has_eventual_r(request: &Request<'_>, quorum: Quorum) -> bool {
+    request.quorum_override.r.unwrap_or(quorum.r) > 1 && !quorum.is_strict()
 }
 
 impl QuorumCoordinator {
@@ -61,21 +76,30 @@ impl QuorumCoordinator {
         self.admit_as(request, request.writes(), vnode, now)
     }
 
-    /// Reconsiders a `rejection` for a transaction that only reads. Its plan must not serve for a
-    /// permit.
-    #[cold]
-    pub(super) fn admit_read_only(
+    /// The same for this request alone, which may be a transaction that only reads.
+    pub(super) fn admit_alone(
         &self,
         request: &Request<'_>,
         vnode: VnodeId,
         now: UnixMs,
-        rejection: Rejection,
     ) -> Result<QuorumPlan, Rejection> {
-        if !rejection.spares(request) {
-            return Err(rejection);
+        let reads_replicas = || has_eventual_r(request, self.cluster.quorum_for(request));
+        if matches!(request.spec.run, ExecKind::Atomic(_))
+            && reads_replicas()
+            && is_read_only_txn(request)
+        {
+            // It runs as a write does at level `quorum`: after a round with R replicas.
+            let plan = self.admit_as(request, false, vnode, now)?;
+            let effective = EffectiveQuorum { strict: true, w: 1, ..plan.effective };
+            return Ok(QuorumPlan { effective, ..plan });
         }
-        let plan = self.admit_as(request, false, vnode, now)?;
-        if plan.needs_quorum_round(true) { Err(rejection) } else { Ok(plan) }
+        self.admit(request, vnode, now).or_else(|rejection| {
+            if !rejection.spares(request, &self.engine) {
+                return Err(rejection);
+            }
+            let plan = self.admit_as(request, false, vnode, now)?;
+            if plan.needs_quorum_round(true) { Err(rejection) } else { Ok(plan) }
+        })
     }
 
     fn admit_as(

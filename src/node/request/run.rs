@@ -35,6 +35,7 @@ use kvorum_linear::txn::slots::SlotSet;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 
+use super::admission::has_eventual_r;
 use super::admitted::{AdmittedRequest, Confirmation, RequestForm};
 use super::multi_key::MultiKeyCommand;
 use super::permit::{Permits, has_room};
@@ -484,7 +485,8 @@ impl<'r> RunRequest<'r> {
             run(RequestForm::Command, batch, out)?
         } else {
             let vnodes = sorted_vnodes(keys.iter().map(|one| one.vnode));
-            if !is_command && !request.writes()
+            // If it only reads, it needs a quorum round.
+            if !is_command && (!request.writes() || has_eventual_r(request, quorum))
                 || !is_one_slot && scheduler.local.check_cross_slot(&vnodes).is_err()
             {
                 return None;

@@ -133,7 +133,7 @@ impl Scheduler {
             return self.coordinator.coordinate_once(batch, task, out, reply_to);
         }
         if let Err(rejection) = self.admit_in_group(task, batch.now)
-            && !rejection.spares(task.request)
+            && !rejection.spares(task.request, &self.engine)
         {
             return Ok(self.coordinator.reply_rejection(task.request, rejection, out));
         }

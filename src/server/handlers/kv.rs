@@ -108,7 +108,15 @@ fn quorum(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Repl
             out.error("ERR KV.QUORUM cannot be nested");
         }
         Ok(spec) => match session.admit(server, spec, command) {
-            Ok(()) => session.run(server, spec, command, None, merged, out),
+            Ok(()) => {
+                // A script or function builds its request from the session.
+                let before = std::mem::replace(&mut session.quorum_override, merged);
+                session.run(server, spec, command, None, merged, out);
+                // RESET has cleared it otherwise.
+                if session.quorum_override == merged {
+                    session.quorum_override = before;
+                }
+            }
             Err(rejection) => session.reject(server, rejection, (spec, command), out),
         },
         Err(error) => error.write(command, out),

@@ -578,3 +578,12 @@ fn help_of(container: &[u8], out: &mut Reply) {
         help::write(container, out);
     }
 }
+
+/// The command that a request runs: the one inside KV.QUORUM, or else itself.
+pub(super) fn unwrapped<'a, 'b>(
+    spec: &'static Spec,
+    args: &'b [&'a [u8]],
+) -> (&'static Spec, &'b [&'a [u8]]) {
+    let is_wrapper = matches!(spec.run, ExecKind::Session(SessionCommand::Kv(Kv::Quorum)));
+    is_wrapper.then(|| kv::wrapped_command(args)).flatten().unwrap_or((spec, args))
+}

@@ -22,6 +22,7 @@ use kvorum_resp::value::RespValue;
 use kvorum_script::source::ScriptSha;
 
 use super::Session;
+use super::dispatch::unwrapped;
 use super::flow_control::ExpectedReply;
 use crate::Server;
 
@@ -60,7 +61,13 @@ impl Default for ScriptFetch {
 impl Session {
     /// Whether a request must wait for a fetch, which this starts.
     #[inline(never)]
-    pub(crate) fn must_fetch(&mut self, server: &Server, spec: &Spec, args: &[&[u8]]) -> bool {
+    pub(crate) fn must_fetch(
+        &mut self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+    ) -> bool {
+        let (spec, args) = unwrapped(spec, args);
         let ExecKind::Session(command) = spec.run else { return false };
         let may_fetch = match command {
             SessionCommand::Script(_) => !server.node.executor.local.is_single_node(),

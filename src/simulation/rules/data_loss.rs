@@ -330,3 +330,24 @@ fn link_that_closes_during_a_resend_does_not_delay_the_next_one() {
         assert!(began.elapsed() < WITHIN / 3, "{:?}", began.elapsed());
     });
 }
+
+#[test]
+fn scripts_and_reads_across_shards_continue_on_a_full_disk() {
+    simulate(|| {
+        for level in ["quorum", "linear LAYOUT spread"] {
+            let cluster = &start(1, (1, 1, 1), "--segment-size 1mb");
+            run(cluster, 1, &format!("KV.KEYSPACE CREATE k: LEVEL {level}"));
+            run(cluster, 1, "MSET k:{a} 1 k:{b} 2");
+            cluster.set_disk_full(1, true);
+            let write =
+                |nth| try_run(cluster, 1, &format!("SET k:{{a}}{nth} {}", random_text(9_000)));
+            assert!((0..1_000).any(|nth| write(nth).error_code() == Some("MISCONF")));
+            assert_eq!(try_run(cluster, 1, "EXISTS k:{a} k:{b}"), Value::Integer(2), "{level}");
+            let eval = |name| {
+                try_run(cluster, 1, &format!("EVAL return(redis.call('{name}',KEYS[1])) 1 k:{{a}}"))
+            };
+            assert_eq!(eval("del").error_code(), Some("MISCONF"), "{level}");
+            assert_eq!(eval("get"), Value::bulk("1"), "{level}");
+        }
+    });
+}

@@ -179,3 +179,30 @@ fn forwarded_read_does_not_time_out_while_its_reply_arrives() {
         assert!(began.elapsed() > Duration::from_secs(3), "the link was fast");
     });
 }
+
+#[test]
+fn overrides_apply_to_scripts_functions_and_reads_of_several_slots() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let library = "#!lua name=l\nredis.register_function('f', function() return 7 end)";
+        cluster.client(1).call(&["FUNCTION", "LOAD", library]).expect("a reply");
+        assert_eq!(try_run(cluster, 2, "KV.QUORUM W 3 FCALL f 1 a"), Value::Integer(7));
+        run(cluster, 1, "SADD a member");
+        assert_eq!(
+            try_run(cluster, 1, "KV.QUORUM R 3 SUNION a b"),
+            Value::Array(vec![Value::bulk("member")])
+        );
+        cluster.kill(3);
+        settle();
+        let client = &mut cluster.client(1);
+        let mut code_of =
+            |words| client.run(words).expect("a reply").error_code().map(str::to_owned);
+        let no_quorum = Some("NOQUORUM".to_owned());
+        assert_eq!(code_of("KV.QUORUM W 3 EVAL redis.call('del',KEYS[1]) 1 a"), no_quorum);
+        assert_eq!(code_of("KV.QUORUM R 3 SUNION a b"), no_quorum);
+        for words in ["KV.QUORUM R 2 SUNION a b", "DEL b", "KV.QUORUM R 3", "MULTI", "SCARD a"] {
+            assert_eq!(code_of(words), None, "{words}");
+        }
+        assert_eq!(code_of("EXEC"), no_quorum);
+    });
+}

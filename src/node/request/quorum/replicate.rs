@@ -26,8 +26,7 @@ impl QuorumCoordinator {
         reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let VnodeRequest { request, vnode } = task;
-        let reconsider = |rejection| self.admit_read_only(request, vnode, batch.now, rejection);
-        let plan = match self.admit(request, vnode, batch.now).or_else(reconsider) {
+        let plan = match self.admit_alone(request, vnode, batch.now) {
             Ok(plan) => plan,
             Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
         };

@@ -14,7 +14,7 @@ pub mod busy_script;
 pub(super) mod function;
 pub mod function_library;
 mod function_repeat;
-mod part;
+pub(super) mod part;
 pub(super) mod publish;
 pub mod script;
 
@@ -95,7 +95,7 @@ pub(super) struct TxnExecutor<'r, 'u> {
     pub(super) owns_ring: bool,
     /// The quorum with which it was admitted.
     quorum: Quorum,
-    /// Why the data could not grow at the start; spilling now would take locks of its own.
+    /// Why a script could not write or add data at its start; spilling now would take locks of its own.
     pub(super) capacity_error: Option<WriteError>,
     pub(super) txn: &'r mut TxnGuard<'u>,
     pub(super) publishes: &'r mut Vec<PendingMessage>,
@@ -372,7 +372,12 @@ impl LocalTxn<'_> {
             if let ExecKind::Atomic(what) = request.spec.run { what } else { AtomicCommand::One };
         let is_script =
             !matches!(what, AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch);
-        let capacity_error = if is_script { engine.capacity_error(now) } else { None };
+        let capacity_error = match is_script {
+            true => {
+                engine.log_error().map(WriteError::Misconf).or_else(|| engine.capacity_error(now))
+            }
+            false => None,
+        };
         let slowlog_threshold = if what == AtomicCommand::Exec {
             executor.pubsub.slowlog_threshold(batch.origin)
         } else {

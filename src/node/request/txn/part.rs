@@ -11,7 +11,7 @@ use kvorum_base::time::UnixMs;
 use kvorum_command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
 use kvorum_command::table::lookup_internal;
 use kvorum_command::txn::copy::{KeyCopies, decode_copies};
-use kvorum_command::txn::{TxnRequest, TxnStep};
+use kvorum_command::txn::{TxnRequest, TxnStep, specs};
 use kvorum_linear::txn::message::{PartHeader, PartOp, PartReply, PartStatus};
 use kvorum_linear::txn::table::{FieldChange, decision_field, stored_decision};
 use kvorum_resp::reply::Reply;
@@ -22,6 +22,17 @@ use super::{CROSSSLOT, TxnExecutor, watch_digest};
 
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
 const EXPIRED: KeyEvents = &[KeyEvent::new(EventClass::Expired, "expired")];
+
+/// Whether a request is a shard's part of a read that takes no locks.
+pub(in crate::request) fn is_read_part(request: &Request<'_>) -> bool {
+    let is_read = |txn: TxnRequest<'_>| match txn.steps.first() {
+        Some(TxnStep::Replied(header)) => {
+            PartHeader::decode(header).is_ok_and(|it| it.op == PartOp::Read)
+        }
+        _ => false,
+    };
+    specs::is_part(request.spec) && TxnRequest::decode(request.args).is_some_and(is_read)
+}
 
 impl TxnExecutor<'_, '_> {
     /// Writes an encoded [`PartReply`], or an error if nothing was done.

@@ -22,6 +22,7 @@ use crate::common::publish_batch::PendingMessage;
 use crate::common::reply_queue::ReplyQueue;
 use crate::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
 use crate::engine::Engine;
+use crate::engine::WriteError;
 use crate::request::forward::Forwarder;
 use kvorum_base::hash::Digest;
 use kvorum_command::acl::selector::RuleOptions;
@@ -331,7 +332,7 @@ impl TxnExecutor<'_, '_> {
         let now = RunConditions {
             is_read_only,
             is_cluster: !self.owns_ring,
-            is_full: self.capacity_error.is_some(),
+            is_full: matches!(self.capacity_error, Some(WriteError::Oom | WriteError::DiskLimit)),
         };
         let random = self.random.u64(..);
         let keys: SmallVec<[&[u8]; 8]> = parts.keys.iter().map(|key| name_of(key)).collect();
@@ -551,8 +552,8 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         if (publishes || spec.flags.has(Flag::Write)) && access == ScriptAccess::ReadOnly {
             return CallOutcome::Refused(ScriptCallError::Writes);
         }
-        if spec.flags.has(Flag::Denyoom)
-            && let Some(error) = &self.txn.capacity_error
+        if let Some(error) = &self.txn.capacity_error
+            && spec.flags.has(error.rejected_flag())
         {
             return CallOutcome::Refused(ScriptCallError::Other(error.to_string().into()));
         }
