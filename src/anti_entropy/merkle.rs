@@ -33,16 +33,30 @@ pub const fn fold(digest: Digest) -> u64 {
 }
 
 /// The Merkle tree of one vnode: 4 KiB and a root.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Eq, Debug)]
 pub struct MerkleTree {
     root: Digest,
-    buckets: Box<[Digest; BUCKETS]>,
+    /// Allocated by the first change: most vnodes of a shard's store stay empty.
+    buckets: Option<Box<[Digest; BUCKETS]>>,
 }
+
+static EMPTY_BUCKETS: [Digest; BUCKETS] = [Digest::NONE; BUCKETS];
 
 impl Default for MerkleTree {
     fn default() -> MerkleTree {
-        MerkleTree { root: Digest::NONE, buckets: Box::new([Digest::NONE; BUCKETS]) }
+        MerkleTree { root: Digest::NONE, buckets: None }
     }
+}
+
+impl PartialEq for MerkleTree {
+    fn eq(&self, other: &MerkleTree) -> bool {
+        self.root == other.root && self.buckets() == other.buckets()
+    }
+}
+
+#[cold]
+fn allocate_buckets() -> Box<[Digest; BUCKETS]> {
+    Box::new(EMPTY_BUCKETS)
 }
 
 /// The bucket of a key, by its [`HashSeed::hash_key`](kvorum_base::hash::HashSeed::hash_key).
@@ -59,7 +73,7 @@ impl MerkleTree {
     /// Builds a tree from its bucket sums.
     pub fn from_buckets(buckets: Box<[Digest; BUCKETS]>) -> MerkleTree {
         let root = buckets.iter().fold(Digest::NONE, |sum, bucket| sum.plus(*bucket));
-        MerkleTree { root, buckets }
+        MerkleTree { root, buckets: Some(buckets) }
     }
 
     /// Adds an entry's digest.
@@ -76,7 +90,8 @@ impl MerkleTree {
 
     /// An entry's digest changed from `old` to `new`.
     pub fn replace(&mut self, key_hash: u64, old: Digest, new: Digest) {
-        let bucket = &mut self.buckets[usize::from(bucket_of(key_hash))];
+        let bucket = &mut self.buckets.get_or_insert_with(allocate_buckets)
+            [usize::from(bucket_of(key_hash))];
         *bucket = bucket.minus(old).plus(new);
         self.root = self.root.minus(old).plus(new);
     }
@@ -84,16 +99,18 @@ impl MerkleTree {
     /// The sum of the bucket of a key, by its
     /// [`HashSeed::hash_key`](kvorum_base::hash::HashSeed::hash_key).
     pub fn bucket(&self, key_hash: u64) -> &Digest {
-        &self.buckets[usize::from(bucket_of(key_hash))]
+        &self.buckets()[usize::from(bucket_of(key_hash))]
     }
 
     /// Overwrites the `wanted` buckets with `sums`, and returns how many were wrong.
     pub fn repair_buckets(&mut self, wanted: BucketSet, sums: &[Digest; BUCKETS]) -> usize {
         let mut wrong = 0;
         for at in wanted.iter().map(usize::from) {
-            wrong += usize::from(self.buckets[at] != sums[at]);
-            self.root = self.root.minus(self.buckets[at]).plus(sums[at]);
-            self.buckets[at] = sums[at];
+            let old = self.buckets()[at];
+            if old != sums[at] {
+                wrong += 1;
+                self.replace((at as u64) << 56, old, sums[at]);
+            }
         }
         wrong
     }
@@ -104,16 +121,15 @@ impl MerkleTree {
     }
 
     /// The sums of the buckets.
-    #[cfg(any(test, feature = "simulation"))]
-    pub const fn buckets(&self) -> &[Digest; BUCKETS] {
-        &self.buckets
+    pub fn buckets(&self) -> &[Digest; BUCKETS] {
+        self.buckets.as_deref().unwrap_or(&EMPTY_BUCKETS)
     }
 
     /// The bucket sums as sent to peers, 64 bits each. Two different ones collide once in 2⁶⁴, and
     /// then the roots still show a difference.
     pub fn sums(&self) -> BucketSums {
         let mut sums: BucketSums = Box::new([0; BUCKETS]);
-        for (sum, bucket) in sums.iter_mut().zip(self.buckets.iter()) {
+        for (sum, bucket) in sums.iter_mut().zip(self.buckets().iter()) {
             *sum = fold(*bucket);
         }
         sums
@@ -124,7 +140,7 @@ impl MerkleTree {
         let mut set = BucketSet::NONE;
         for bucket in 0..=u8::MAX {
             let at = usize::from(bucket);
-            if fold(self.buckets[at]) != theirs[at] {
+            if fold(self.buckets()[at]) != theirs[at] {
                 set.insert(bucket);
             }
         }

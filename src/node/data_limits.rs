@@ -68,6 +68,7 @@ impl DataLimiter {
             return;
         }
         let (own, topology) = (self.engine.data_limits(), self.cluster.topology());
+        self.executor.replication.maxmemory.store(own.memory, Ordering::Relaxed);
         let groups = self.engine.attached();
         let engines = groups.iter().chain([&self.engine]);
         let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();

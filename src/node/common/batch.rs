@@ -332,7 +332,8 @@ pub struct Batch {
     pub(crate) slow: Vec<SlowCommand>,
     /// Whether it has run a client's write.
     pub(crate) has_writes: bool,
-    /// Bytes of the cold values that it has loaded, and of the large records that it has made.
+    /// Bytes of the cold values that it has loaded, and of the large records and, under a memory
+    /// limit, the data that it has added.
     pub(crate) added_size: usize,
     /// Whether the client's fan-out reads leave out the vnodes that another node coordinates.
     pub scans_own_slots: bool,

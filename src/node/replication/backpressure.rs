@@ -35,7 +35,8 @@ pub(crate) const LARGE: usize = 16 << 10;
 /// Unacknowledged bytes per replica above which large writes wait.
 const UNACKED_MAX: usize = 4 << 20;
 
-/// The same limit for small writes, which could otherwise fill memory too.
+/// The same limit for small writes, which could otherwise fill memory too. A COPY is small, but its
+/// record need not be, so `maxmemory` lowers this.
 const UNACKED_SMALL_MAX: usize = 64 << 20;
 
 /// Bytes queued on a link above which large replies are deferred.
@@ -89,7 +90,11 @@ impl Replication {
             .map(|&peer| (peer, self.queue_depth(peer).unacked()))
             .max_by_key(|&(_, unacked)| unacked)
             .filter(|&(_, unacked)| unacked >= UNACKED_MAX)?;
-        (unacked >= UNACKED_SMALL_MAX || size() >= LARGE).then_some(slowest)
+        let small_max = match self.maxmemory.load(Ordering::Relaxed) as usize {
+            0 => UNACKED_SMALL_MAX,
+            limit => (limit / 16).clamp(2 * UNACKED_MAX, UNACKED_SMALL_MAX),
+        };
+        (unacked >= small_max || size() >= LARGE).then_some(slowest)
     }
 
     /// Whether a reply of `size` to `requester` must wait for earlier replies to drain.

@@ -119,6 +119,8 @@ pub struct Replication {
     run: u64,
     /// Indexed by member index.
     peers: Box<[PeerReplication]>,
+    /// The node's limit; 0 for none.
+    pub(super) maxmemory: AtomicU64,
     /// Backlog limits per peer.
     backlog: BacklogLimits,
     /// Held while a link comes up, so that all links announce the same incarnation.
@@ -144,6 +146,7 @@ impl Replication {
             run: fastrand::u64(1..),
             peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog)).collect(),
             backlog,
+            maxmemory: AtomicU64::new(0),
             link_up_lock: Mutex::default(),
             pending_rpcs: Mutex::default(),
             request_timeout_ms,

@@ -112,8 +112,11 @@ impl<'r> AdmittedRequest<'r> {
         reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
         let mark = out.bytes.len();
-        let Confirmation::Acks(eligible, replicas) = self.run(local, coordinator, batch, out)?
-        else {
+        let is_limited = self.task.request.writes() && local.engine.has_memory_limit();
+        let used = is_limited.then(|| local.engine.store.used());
+        let confirmation = self.run(local, coordinator, batch, out)?;
+        batch.added_size += used.map_or(0, |used| local.engine.store.used().saturating_sub(used));
+        let Confirmation::Acks(eligible, replicas) = confirmation else {
             // A group's gate holds whatever is replied behind it.
             return Ok(local.finish_reply(batch, mark, out, reply_to));
         };
