@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use kvorum_base::hash::HashSeed;
-use kvorum_base::id::{Actor, Boot, NodeId};
+use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
 use kvorum_base::time::{Dot, Hlc};
 use kvorum_peer::encryption::LinkEncryption;
 use kvorum_peer::frame::MessageBatch;
@@ -115,5 +115,22 @@ async fn link_is_closed_if_its_peer_is_declared_dead_before_its_stream_begins() 
         });
         node.repair.begin_stream(index, &HandshakeInfo::decode(&handshake).unwrap(), &link);
         assert_eq!(link.is_closed(), is_declared_dead);
+    }
+}
+
+/// Its sender may wake only after the link's transfers have been cleaned up.
+#[tokio::test]
+async fn transfer_on_a_closed_link_does_not_stay_in_flight() {
+    for is_closed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, link) = (create_node(NODES[0], dir.path()), Outbox::new(1 << 20, 1 << 20));
+        let (peer, exchanges) =
+            (node.cluster.routes.index(NODES[1]).unwrap(), &node.repair.exchanges);
+        if is_closed {
+            link.close_with_gap();
+        }
+        let id = exchanges.register_transfer(peer, VnodeId(0), 1);
+        assert_eq!(exchanges.send_transfer((peer, &link), id, &[], 1), !is_closed);
+        assert_eq!(node.replication.pending_rpcs.lock().keys_where(|_| true).is_empty(), is_closed);
     }
 }

@@ -420,7 +420,7 @@ impl ExchangeService {
     }
 
     /// Sends the `frames` of a registered transfer. Returns whether they were queued on the link.
-    pub(super) fn send_transfer(
+    pub(crate) fn send_transfer(
         &self,
         (peer, link): (MemberIndex, &Outbox),
         id: u64,
@@ -456,7 +456,7 @@ impl ExchangeService {
 
     /// Registers entries of `vnode` as in flight, and returns the id under which they will be
     /// acknowledged.
-    pub(super) fn register_transfer(&self, peer: MemberIndex, vnode: VnodeId, cost: usize) -> u64 {
+    pub(crate) fn register_transfer(&self, peer: MemberIndex, vnode: VnodeId, cost: usize) -> u64 {
         let deadline = UnixMs(clock::now().0 + ACK_TIMEOUT_MS);
         let (node, mut sent) = (self.cluster.routes.node(peer), SyncSeq::default());
         self.pending_sync

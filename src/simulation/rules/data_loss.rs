@@ -1,6 +1,5 @@
 //! A node that has lost writes neither reuses their dots, nor answers without them.
 
-use crate::platform::Instant;
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
@@ -8,8 +7,8 @@ use crate::support::hosts::Backup;
 use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, drop_backlogs, random_text,
-    run, run_each, settle, slow_down_links, start, try_run,
+    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, random_text, run, run_each,
+    settle, slow_down_links, start, try_run,
 };
 
 fn await_log(cluster: &Cluster, node: usize, text: &str) {
@@ -309,25 +308,6 @@ fn transaction_that_overruns_the_disk_stays_whole_and_reads_continue() {
         for (nodes, level) in [(1, "quorum"), (3, "eventual"), (1, "linear"), (3, "linear")] {
             TRANSACTIONS.iter().for_each(|transaction| check(nodes, level, transaction));
         }
-    });
-}
-
-#[test]
-fn link_that_closes_during_a_resend_does_not_delay_the_next_one() {
-    simulate(|| {
-        let cluster = &mut start(3, EVENTUAL, "");
-        cluster.kill(3);
-        run_each(cluster, 1, 0..20, &format!("MSET a:# {} b:# 1", random_text(300_000)));
-        drop_backlogs(cluster, 1);
-        settle();
-        slow_down_links();
-        cluster.launch(3);
-        await_log(cluster, 1, "which a peer may have missed peer=n3");
-        cluster.kill(3);
-        cluster.launch(3);
-        let began = Instant::now();
-        cluster.await_settled();
-        assert!(began.elapsed() < WITHIN / 3, "{:?}", began.elapsed());
     });
 }
 
