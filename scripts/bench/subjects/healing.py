@@ -94,7 +94,8 @@ def count_suspicions(servers: Servers, program: str, seconds: float) -> Sample:
 def detection(options: Options) -> Rows:
     """Time until four busy nodes notice that the fifth is killed or frozen."""
     program = options.programs["redis-benchmark"]
-    with running(lineup(options, nodes=5)) as group:
+    # The fifth must not coordinate: redis-benchmark ends at its first error.
+    with running(lineup(options, flags="--layout together", nodes=5)) as group:
         for number in (signal.SIGKILL, signal.SIGSTOP):
             yield from Comparison(options, group).row(number.name, time_detection, program, number)
         seconds = options.seconds or options.duration(120, 10)
