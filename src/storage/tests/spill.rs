@@ -689,3 +689,23 @@ fn eviction_is_urgent_only_well_above_the_limit_and_the_backlog() {
     store.set_eviction_backlog(true);
     assert!(!is_urgent_at(50));
 }
+
+#[test]
+fn store_of_a_group_keeps_spilling_within_one_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let layout = LogLayout { vnodes: VNODES, lanes: 1, cluster: 7 };
+    let options = Options { segment_size: 128 << 20, fsync: FsyncPolicy::No };
+    let tick = Duration::from_secs(3_600);
+    let log =
+        Log::open_with_tick(Arc::new(RealDisk), dir.path().into(), layout, options, tick).unwrap();
+    log.enable_entries();
+    log.start(Hlc::ZERO).unwrap();
+    let store = Store::with_log(VNODES, SEED, log);
+    fill(&store, 0..1_500, 20_000);
+    store.set_budget(4 << 20);
+    for _ in 0..200 {
+        store.update_growth_reserve(NOW);
+        store.spill_if_needed(NOW);
+    }
+    assert!(store.used() <= 10 << 20, "{}", store.used());
+}
