@@ -50,8 +50,10 @@ fn packages_inherit_their_dependencies_and_only_tests_enable_the_simulation() {
                 assert!(entry.get("workspace").is_some(), "{dir}: {name} is not the workspace's");
                 // The root's dev-dependencies are also those of the benchmarks.
                 let is_for_tests = kind == "dev-dependencies" && dir != "..";
-                let enables_ours = name.starts_with("kvorum") && entry.get("features").is_some();
-                assert!(is_for_tests || !enables_ours, "{dir}: {name}");
+                let is_for_benches =
+                    (dir, kind, name.as_str()) == ("..", "dev-dependencies", "clap");
+                let allowed = is_for_benches.then(|| toml::Value::from(vec!["derive"]));
+                assert!(is_for_tests || entry.get("features") == allowed.as_ref(), "{dir}: {name}");
             }
         }
     }
