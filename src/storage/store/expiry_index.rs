@@ -30,9 +30,9 @@ const IMMINENT_MS: u64 = 5_000;
 /// So many entries are tolerated even in an empty vnode.
 const SURPLUS_MIN: usize = 64;
 
-/// In a vnode with more keys, a slice is divided by so many bits of the hash, which bounds the time
-/// to deduplicate it.
-const UNDIVIDED_KEYS_MAX: usize = 1 << 16;
+/// Once a slice has more keys, the vnode's slices are divided by so many bits of the hash, which
+/// bounds the time to deduplicate one.
+const UNDIVIDED_KEYS_MAX: usize = 1 << 15;
 const PART_BITS: u32 = 6;
 
 /// The map key of the first part of the slice that starts at `begin`.
@@ -65,6 +65,9 @@ impl ExpiryIndex {
         if slice.len() == slice.capacity() && slice.len() >= DEDUP_LEN_MIN {
             slice.sort_unstable();
             slice.dedup();
+            if slice.len() >= UNDIVIDED_KEYS_MAX {
+                self.part_mask = (1 << PART_BITS) - 1;
+            }
             if slice.len() > slice.capacity() / 2 {
                 slice.reserve(slice.len());
             }
@@ -79,7 +82,9 @@ impl ExpiryIndex {
         self.writes += 1;
         if unlikely!(self.writes > key_count / 2 + SURPLUS_MIN) {
             self.writes = 0;
-            self.part_mask = if key_count > UNDIVIDED_KEYS_MAX { (1 << PART_BITS) - 1 } else { 0 };
+            if key_count < UNDIVIDED_KEYS_MAX {
+                self.part_mask = 0;
+            }
             self.check_early_above(2 * key_count + SURPLUS_MIN, now);
         }
     }
@@ -155,7 +160,7 @@ mod tests {
         let (mut index, at) = (ExpiryIndex::default(), UnixMs(5_000_000));
         for hash in 0..1_000_000 {
             index.add(hash, at, UnixMs(0));
-            index.bound(hash as usize, UnixMs(0));
+            index.bound(10_000_000, UnixMs(0));
         }
         assert!(index.slices.values().all(|part| part.len() < 3 * UNDIVIDED_KEYS_MAX));
         assert_eq!(std::iter::from_fn(|| index.take(at)).count(), 1_000_000);
