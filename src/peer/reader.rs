@@ -31,8 +31,7 @@ const READ_SIZE_MIN: usize = 64 << 10;
 /// A buffer that has grown beyond this size is freed after its next delivery.
 const RETAINED_SIZE_MAX: usize = 4 << 20;
 
-/// A delivery of more frames takes milliseconds. Clients are served after it, and only longer
-/// frames are read by more than [`READ_SIZE_MIN`].
+/// So many frames take milliseconds. A read aims at no more, and clients are served after them.
 const FRAMES_PER_TURN: u64 = 512;
 
 /// The receiving half of one link.
@@ -63,7 +62,7 @@ impl LinkReadHalf<'_> {
         let mut tick = Ticker::new(self.ping_interval);
         let closed = self.outbox.wait_for_close();
         tokio::pin!(closed);
-        let mut read_max = READ_SIZE_MIN;
+        let (mut read_max, mut frames_in_turn) = (READ_SIZE_MIN, 0);
         loop {
             let mut space = (&mut buffer).limit(read_max);
             let read = tokio::select! {
@@ -80,14 +79,12 @@ impl LinkReadHalf<'_> {
                 }
                 read = socket.read_buf(&mut space) => read,
             };
-            match read {
+            let size = match read {
                 Ok(0) => return DownReason::Closed,
-                Ok(count) => {
-                    self.count_read(count);
-                    read_max = (2 * count).clamp(READ_SIZE_MIN, BUFFER_SIZE);
-                }
+                Ok(size) => size,
                 Err(error) => return DownReason::Broken(error.kind()),
-            }
+            };
+            self.count_read(size);
             let frames_before = self.counters.frames_in.read();
             match self.deliver(&mut buffer, stream_seq, started_at) {
                 Ok(DeliveryOutcome { stream_seq: upto, persist, close_reason }) => {
@@ -101,8 +98,11 @@ impl LinkReadHalf<'_> {
                 }
                 Err(reason) => return reason,
             }
-            if self.counters.frames_in.read() > frames_before + FRAMES_PER_TURN {
-                read_max = READ_SIZE_MIN;
+            let frames = self.counters.frames_in.read() - frames_before;
+            read_max = next_read_size(size, frames);
+            frames_in_turn += frames;
+            if frames_in_turn >= FRAMES_PER_TURN {
+                frames_in_turn = 0;
                 yield_now().await;
             }
         }
@@ -160,6 +160,12 @@ impl LinkReadHalf<'_> {
             close_reason: goodbye.then_some(DownReason::Goodbye),
         })
     }
+}
+
+/// How much to read after `size` bytes have completed so many `frames`.
+fn next_read_size(size: usize, frames: u64) -> usize {
+    let turn_size = (size as u64 * FRAMES_PER_TURN / frames.max(1)) as usize;
+    (2 * size).clamp(READ_SIZE_MIN, BUFFER_SIZE).min(turn_size.max(READ_SIZE_MIN / 4))
 }
 
 /// The outcome of delivering one read.
