@@ -25,8 +25,9 @@ impl VnodeLog<'_> {
     /// The same, but a transaction that has begun runs whole.
     #[inline]
     pub(super) fn has_space_for(self, size: usize) -> bool {
-        self.store.has_space_for(self.vnode, size)
+        size <= UNCHECKED_SIZE_MAX
             || self.staged.is_some_and(StagedFrames::has_begun)
+            || self.store.has_space_for(self.vnode, size)
     }
 }
 

@@ -300,6 +300,10 @@ impl Store {
         let is_unwritable = self.log().is_none_or(|log| log.write_error().is_some());
         let appends = !is_unwritable && !self.is_replaying();
         if appends && self.must_await_write() {
+            // A group's driver writes only between entries, and one entry may load any amount.
+            if let Some(log) = self.log().filter(|log| log.has_entries()) {
+                log.write_entries(log.end_position(), false);
+            }
             return;
         }
         let (excess, each) = (used - target, self.spillable_per_bucket());
@@ -344,18 +348,11 @@ impl Store {
     }
 
     /// Whether sweeps have appended so much that more would take memory instead of freeing it.
-    /// A group's log is then written for the next sweep.
     fn must_await_write(&self) -> bool {
         let mut unwritten = self.sweep.unwritten.lock();
         unwritten
             .take_if(|(vnode, at, _)| self.log().is_none_or(|log| log.is_written(*vnode, *at)));
-        let is_too_much = unwritten.is_some_and(|(.., bytes)| bytes >= UNWRITTEN_MAX);
-        drop(unwritten);
-        // A group's driver writes only between entries, and one entry may load any amount.
-        if let Some(log) = self.log().filter(|log| is_too_much && log.has_entries()) {
-            log.write_entries(log.end_position(), false);
-        }
-        is_too_much
+        unwritten.is_some_and(|(.., bytes)| bytes >= UNWRITTEN_MAX)
     }
 
     /// The memory level that a sweep aims for, and the excess over it that starts one.
