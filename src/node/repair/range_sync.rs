@@ -352,9 +352,6 @@ impl ExchangeService {
         let id = self.register_transfer(session.peer, vnode, 0);
         Frame::Put { id, vnode, record: &record }.encode(&mut frame);
         self.metrics.exchange_entries_sent.add(1);
-        self.metrics.exchange_bytes_sent.add(frame.len() as u64);
-        self.budget.lock().spend(frame.len());
-        session.link.append(&frame, 0).map_err(|_| ())?;
-        Ok(true)
+        self.send_transfer((session.peer, &session.link), id, &frame, 0).then_some(true).ok_or(())
     }
 }
