@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use crate::access::script_denial::ScriptDenial;
 use crate::pubsub::monitor::SCRIPT_DENIAL;
+use crate::pubsub::monitor::SLOW_COMMAND;
 use crate::request::permit::Permits;
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{Boot, MemberIndex, NodeId, VnodeId};
@@ -570,6 +571,9 @@ impl Node {
                     Err(why) => error!(%why, "invalid report of a denial from a peer"),
                 }
             }
+            // The slow log lists whole commands.
+            Message::Publish { kind: SLOW_COMMAND, text, .. }
+                if self.executor.inflight.is_part(text) => {}
             Message::Publish { kind, channel, text }
                 if self.cluster.routes.is_async(peer)
                     && self.regions.try_hold(peer, (kind, channel, text)) => {}

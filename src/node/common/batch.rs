@@ -103,6 +103,14 @@ impl ReplyTo {
         }
     }
 
+    /// The same, also for a part of a request.
+    pub(crate) fn caller(&self) -> Option<Arc<ReplyQueue>> {
+        match self {
+            ReplyTo::Part { gather, .. } => gather.caller(),
+            _ => self.client(),
+        }
+    }
+
     /// The peer that forwarded the request, if any.
     pub(crate) fn peer(&self) -> Option<MemberIndex> {
         match self {

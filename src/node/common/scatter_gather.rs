@@ -1,6 +1,7 @@
 //! Scatter-gather: merges the replies to the parts of a request into one.
 
 use std::fmt;
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 
@@ -12,7 +13,7 @@ use kvorum_runtime::lock::Mutex;
 
 use super::batch::ReplyTo;
 use super::column_merge::ColumnMerge;
-use super::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes};
+use super::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
 
 /// The reply to a write that has failed for only some of its keys.
 pub(crate) const PARTLY_WRITTEN_REPLY: &[u8] =
@@ -71,6 +72,11 @@ impl ScatterGather {
             missing: parts,
         });
         ScatterGather { rule, protocol, writes, state }
+    }
+
+    /// The local connection that waits for the merged reply, if any.
+    pub(super) fn caller(&self) -> Option<Arc<ReplyQueue>> {
+        self.state.lock().reply_to.as_ref()?.caller()
     }
 
     /// Stores the reply to part `index`. After the last part, returns the merged reply and its

@@ -31,7 +31,7 @@ use super::PubSub;
 pub(super) const SCRIPT_CALL: u8 = 5;
 
 /// Peer message kind: a slow command.
-pub(super) const SLOW_COMMAND: u8 = 6;
+pub(crate) const SLOW_COMMAND: u8 = 6;
 
 /// Peer message kind: a command that a script was denied.
 pub(crate) const SCRIPT_DENIAL: u8 = 9;
@@ -79,15 +79,18 @@ impl MonitorState {
 pub(crate) enum RequestOrigin {
     /// A client of this node.
     Session(Arc<ReplyQueue>),
+    /// The same for a part of its request, which is not reported.
+    Part(Arc<ReplyQueue>),
     /// The peer that forwarded it, and its request id there.
     Peer(MemberIndex, u64),
 }
 
 impl RequestOrigin {
-    /// The origin behind `reply_to`, if it belongs to a complete client request.
+    /// The origin behind `reply_to`, if it belongs to a client's request.
     pub(crate) fn of(reply_to: &ReplyTo) -> Option<RequestOrigin> {
         match reply_to {
             ReplyTo::Session { replies, .. } => Some(RequestOrigin::Session(replies.clone())),
+            ReplyTo::Part { .. } => reply_to.caller().map(RequestOrigin::Part),
             ReplyTo::Peer { peer, id } => Some(RequestOrigin::Peer(*peer, *id)),
             ReplyTo::Publishing { reply_to, .. } => RequestOrigin::of(reply_to),
             ReplyTo::Blocked { blocked, id } => {
@@ -197,6 +200,7 @@ impl PubSub {
     pub(crate) fn report_slow(&self, batch: &mut Batch, client: &RequestOrigin, slow: SlowCommand) {
         match client {
             RequestOrigin::Session(replies) => replies.record_slow(slow),
+            RequestOrigin::Part(_) => {}
             RequestOrigin::Peer(peer, id) => {
                 let (channel, text) = (&slow.encode()[..], &id.to_le_bytes()[..]);
                 batch.to(*peer).send(&Message::Publish { kind: SLOW_COMMAND, channel, text });

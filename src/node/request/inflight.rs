@@ -162,9 +162,16 @@ impl Inflight {
             batch.forwards.latencies_ms.push(batch.monotonic.since(since));
         }
         if batch.events.is_tracked {
-            batch.events.answered.extend(forward.reply_to.client().map(|client| (id, client)));
+            batch.events.answered.extend(forward.reply_to.caller().map(|client| (id, client)));
         }
         Some(forward.reply_to)
+    }
+
+    /// Whether the forwarded request with the id encoded in `number` is a part of a larger one.
+    pub(crate) fn is_part(&self, number: &[u8]) -> bool {
+        let Ok(id) = number.try_into().map(u64::from_le_bytes) else { return false };
+        let is_part = |it: &mut ForwardedRequest| matches!(it.reply_to, ReplyTo::Part { .. });
+        self.forwards.lock().find(SlabKey::of(id)).is_some_and(is_part)
     }
 
     /// The local client whose forwarded request has the id encoded in `number`, if any.
@@ -177,7 +184,7 @@ impl Inflight {
         let answered = batch.events.answered.iter().find(|(other, _)| *other == id);
         answered.map(|(_, client)| client.clone()).or_else(|| {
             let mut forwards = self.forwards.lock();
-            forwards.find(SlabKey::of(id)).and_then(|forward| forward.reply_to.client())
+            forwards.find(SlabKey::of(id)).and_then(|forward| forward.reply_to.caller())
         })
     }
 

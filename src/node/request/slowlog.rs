@@ -82,7 +82,9 @@ pub(super) fn with_caller<T>(
     run: impl FnOnce(&mut Batch) -> T,
 ) -> T {
     let (session, forwarded) = match caller {
-        Some(RequestOrigin::Session(replies)) => (Some(replies.clone()), None),
+        Some(RequestOrigin::Session(replies) | RequestOrigin::Part(replies)) => {
+            (Some(replies.clone()), None)
+        }
         Some(RequestOrigin::Peer(peer, id)) => (None, Some((*peer, *id))),
         None => (None, None),
     };

@@ -194,6 +194,21 @@ fn keys_that_change_together_share_one_broadcast_for_each_prefix() {
 }
 
 #[test]
+fn noloop_hides_own_command_that_is_split_by_key() {
+    for (r, level) in [(1, "eventual"), (2, "quorum")] {
+        let args = format!("--level {level} --vnodes 32 --layout spread");
+        let cluster = Cluster::with(Options::new(3, 3, r, 2).args(&args));
+        cluster.await_settled();
+        let mut tracker = resp3_client(&cluster, 1);
+        run(&mut tracker, "CLIENT TRACKING ON BCAST NOLOOP");
+        assert_eq!(run(&mut tracker, "MSET a 1 b 1 c 1 d 1 e 1 f 1 g 1 h 1"), Value::ok());
+        assert_eq!(run(&mut tracker, "DEL a b c d e f g h"), Value::Integer(8), "{level}");
+        run(&mut cluster.client(2), "SET other 1");
+        assert_eq!(tracker.receive().unwrap(), invalidation("other"), "{level}");
+    }
+}
+
+#[test]
 fn key_beyond_the_table_limit_is_invalidated_after_its_value() {
     let cluster = Cluster::with(Options::new(2, 2, 1, 2).together().args("--vnodes 32"));
     cluster.await_settled();
