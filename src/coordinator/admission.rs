@@ -21,7 +21,6 @@ use std::fmt;
 use kvorum_base::id::{MemberIndex, VnodeId};
 
 use super::quorum::{self, EffectiveQuorum, Quorum, QuorumOverride};
-use super::quorum_round::JointQuorum;
 use super::reachability::NoQuorum;
 use super::replica_set::Coordination;
 use super::routing_table::RoutingTable;
@@ -177,7 +176,11 @@ impl Admission<'_> {
                 }) {
                     Some(peer) if peer == me => RouteDecision::Local,
                     Some(to) => RouteDecision::Forward { to, is_fallback: true },
-                    None => RouteDecision::Rejected(AdmissionError::NoReplica),
+                    // It serves reads, and has the better error for writes.
+                    None => match self.routes.read_only_replicas(vnode).next() {
+                        Some(to) => RouteDecision::Forward { to, is_fallback: false },
+                        None => RouteDecision::Rejected(AdmissionError::NoReplica),
+                    },
                 }
             }
         }
@@ -374,18 +377,18 @@ impl Admission<'_> {
         let with = |effective: EffectiveQuorum, needs| {
             let fallbacks = fallbacks.iter().copied();
             let picked = pick_fallbacks(&reaches, fallbacks, is_fallback, needs, effective.strict)?;
-            Ok(QuorumPlan {
-                effective,
-                fallbacks: picked,
-                contract_w,
-                joint: JointQuorum::default(),
-            })
+            Ok(QuorumPlan { fallbacks: picked, ..QuorumPlan::replicas_only(effective, contract_w) })
         };
         if writes {
             return with(effective, needs);
         }
         let sloppy = widen_read(effective, effective.w.saturating_sub(eligible));
-        with(sloppy, sloppy.read_required()).or_else(|_| with(effective, needs))
+        with(sloppy, sloppy.read_required()).or_else(|_| with(effective, needs)).or_else(|error| {
+            let readable = usize::from(eligible) + self.routes.read_only_replicas(vnode).count();
+            let plan = QuorumPlan::replicas_only(effective, contract_w);
+            let is_enough = !is_fallback && readable >= needs.into();
+            is_enough.then_some(QuorumPlan { needs_read_only: true, ..plan }).ok_or(error)
+        })
     }
 }
 

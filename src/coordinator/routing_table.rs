@@ -59,6 +59,8 @@ struct MemberView {
     reachability: AtomicU8,
     /// Whether it accepts no more hints.
     hints_full: AtomicBool,
+    /// Whether it reports that its WAL is not writable.
+    is_log_failing: AtomicBool,
     /// Whether a request to it is overdue.
     is_slow: AtomicBool,
     /// Whether it agrees to the `together` layout.
@@ -115,6 +117,7 @@ impl MemberView {
         MemberView {
             reachability: AtomicU8::new(reachability_code(Reachability::Down)),
             hints_full: AtomicBool::new(false),
+            is_log_failing: AtomicBool::new(false),
             is_slow: AtomicBool::new(false),
             allows_together: AtomicBool::new(true),
             region: AtomicU8::new(0),
@@ -127,6 +130,7 @@ impl MemberView {
         let MemberView { reachability, hints_full, is_slow, allows_together, .. } = self;
         reachability.store(reachability_code(Reachability::Down), Ordering::Release);
         hints_full.store(false, Ordering::Release);
+        self.is_log_failing.store(false, Ordering::Release);
         is_slow.store(false, Ordering::Release);
         allows_together.store(true, Ordering::Release);
     }
@@ -446,6 +450,24 @@ impl RoutingTable {
     /// Whether a request to a member is overdue.
     pub fn is_slow(&self, peer: MemberIndex) -> bool {
         self.member(peer).is_slow.load(Ordering::Relaxed)
+    }
+
+    /// Records whether a peer reports that its WAL is not writable.
+    pub fn set_log_failing(&self, peer: MemberIndex, is_failing: bool) {
+        self.member(peer).is_log_failing.store(is_failing, Ordering::Release);
+    }
+
+    /// Whether a peer reports that its WAL is not writable.
+    pub fn is_log_failing(&self, peer: MemberIndex) -> bool {
+        self.member(peer).is_log_failing.load(Ordering::Acquire)
+    }
+
+    /// The other replicas that are linked, but cannot write. Each has what it has acknowledged, so it
+    /// may count toward R. One that has also lost data rejects the request itself.
+    pub fn read_only_replicas(&self, vnode: VnodeId) -> impl Iterator<Item = MemberIndex> {
+        self.replicas(vnode).iter().copied().filter(|&peer| {
+            self.reachability(peer) == Reachability::Recovering && self.is_log_failing(peer)
+        })
     }
 
     /// The fallback replica that coordinates a blind write when no replica of the vnode is

@@ -46,6 +46,8 @@ pub struct QuorumPlan {
     pub contract_w: u8,
     /// The additional copies of a read's result that a moving vnode needs.
     pub joint: JointQuorum,
+    /// Whether R is reached only with replicas that cannot write.
+    pub needs_read_only: bool,
 }
 
 impl QuorumPlan {
@@ -56,12 +58,16 @@ impl QuorumPlan {
             fallbacks: Fallbacks::new(),
             contract_w,
             joint: JointQuorum::default(),
+            needs_read_only: false,
         }
     }
 
     /// Whether a read is complete once one other replica matches the local state.
     pub fn needs_one_peer(&self) -> bool {
-        self.effective.read_required() == 2 && self.fallbacks.is_empty() && self.joint.required == 0
+        self.effective.read_required() == 2
+            && self.fallbacks.is_empty()
+            && self.joint.required == 0
+            && !self.needs_read_only
     }
 
     /// Whether other replicas must be contacted before the request runs or replies. A write that

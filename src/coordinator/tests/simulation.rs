@@ -17,8 +17,8 @@ use kvorum_causality::summary::ObservedEntry;
 use super::linearizability::{HistoryOp, RegisterOp, is_linearizable};
 use crate::operation::{self, Effect, KeySnapshots, QuorumOperation, ReplicaRequest};
 use crate::quorum::{EffectiveQuorum, Quorum, QuorumOverride};
-use crate::quorum_round::{JointQuorum, QuorumFailure};
-use crate::sloppy_quorum::{Fallbacks, QuorumPlan};
+use crate::quorum_round::QuorumFailure;
+use crate::sloppy_quorum::QuorumPlan;
 
 /// Which rule is broken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -352,13 +352,8 @@ impl Simulation {
             self.schedule(after, Event::Abandoned(command));
         }
         let (seen, mut out) = (self.reread(command), Vec::new());
-        let (writes, fallbacks) = (kind != CommandKind::Get, Fallbacks::new());
-        let quorum = QuorumPlan {
-            effective: quorum,
-            fallbacks,
-            contract_w: quorum.w,
-            joint: JointQuorum::default(),
-        };
+        let (writes, quorum) =
+            (kind != CommandKind::Get, QuorumPlan::replicas_only(quorum, quorum.w));
         let operation = QuorumOperation::start(writes, &others, &quorum, seen, &mut out);
         self.commands[command].operation = Some(operation);
         self.apply_effects(command, out);

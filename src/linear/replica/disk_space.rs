@@ -3,6 +3,7 @@
 //! | condition | consequence |
 //! |---|---|
 //! | the lane has no space to grow | the leader hands over to a voter that has |
+//! | no majority has space | the leader rejects writes, since reads would wait for their commit |
 //! | a write to the lane has failed | the follower ignores appends, as if it were away |
 //! | the open entry does not fit | the leader discards it by a reload |
 //! | the state cannot be persisted | the member only follows statuses, to forward requests |
@@ -49,7 +50,18 @@ impl<T> Replica<T> {
 
     /// Records whether the lane can be written.
     pub fn set_disk_health(&mut self, health: DiskHealth) {
-        self.disk_health = health;
+        if mem::replace(&mut self.disk_health, health) != health {
+            // The leader must know before the reserved space is used up.
+            self.next_status_at = MonotonicMs(0);
+        }
+    }
+
+    /// Whether this member leads, and could commit only with a follower whose disk is full.
+    pub fn needs_full_follower(&self, now: MonotonicMs) -> bool {
+        let has_space = |node| self.is_ready(node, now) && !self.is_reported_full(node, now);
+        self.leadership.is_some()
+            && self.disk_full_at.keys().any(|&node| self.is_reported_full(node, now))
+            && !self.raft.members().is_majority(has_space)
     }
 
     pub(super) fn is_disk_full(&self) -> bool {

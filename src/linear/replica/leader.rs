@@ -352,7 +352,7 @@ impl<T> Replica<T> {
     // ---- voters and leadership ----
 
     /// Whether `node` counts, responds and is nearly up to date.
-    fn is_ready(&self, node: NodeId, now: MonotonicMs) -> bool {
+    pub(super) fn is_ready(&self, node: NodeId, now: MonotonicMs) -> bool {
         node == self.options.me
             || self.raft.followers().any(|(other, follower)| {
                 other == node

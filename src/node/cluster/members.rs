@@ -77,8 +77,6 @@ pub(crate) struct MemberTable {
     contacted: [AtomicBool; MEMBERS_MAX],
     /// Peers with a link, regardless of the routing table.
     linked: [AtomicBool; MEMBERS_MAX],
-    /// Peers whose last status reported that their WAL is not writable.
-    log_failing: [AtomicBool; MEMBERS_MAX],
 }
 
 /// The name of a gossip state, as shown to clients.
@@ -122,7 +120,6 @@ impl MemberTable {
             load: Mutex::default(),
             contacted: std::array::from_fn(|_| AtomicBool::new(false)),
             linked: std::array::from_fn(|_| AtomicBool::new(false)),
-            log_failing: std::array::from_fn(|_| AtomicBool::new(false)),
         };
         table.set(routes, MonotonicMs::default());
         table
@@ -133,7 +130,6 @@ impl MemberTable {
         *self.entries[usize::from(peer)].lock() = MemberEntry::new();
         self.contacted[usize::from(peer)].store(false, Ordering::Release);
         self.linked[usize::from(peer)].store(false, Ordering::Release);
-        self.log_failing[usize::from(peer)].store(false, Ordering::Release);
     }
 
     /// Replaces the member list.
@@ -177,11 +173,6 @@ impl Cluster {
         self.members.linked[usize::from(peer)].load(Ordering::Acquire)
     }
 
-    /// Records whether `peer` reports that its WAL is not writable.
-    pub(crate) fn set_log_failing(&self, peer: MemberIndex, is_failing: bool) {
-        self.members.log_failing[usize::from(peer)].store(is_failing, Ordering::Release);
-    }
-
     /// Records what `peer` has said. The next update of its state publishes that.
     pub(crate) fn set_far_behind(&self, peer: MemberIndex, is_far_behind: bool) {
         self.members.entries[usize::from(peer)].lock().is_far_behind = is_far_behind;
@@ -196,7 +187,7 @@ impl Cluster {
     pub(crate) fn is_log_failing(&self, node: NodeId, engine: &Engine) -> bool {
         self.routes.index(node).is_some_and(|peer| match peer == self.routes.me() {
             true => engine.is_ignoring_changes(),
-            false => self.members.log_failing[usize::from(peer)].load(Ordering::Acquire),
+            false => self.routes.is_log_failing(peer),
         })
     }
 

@@ -32,6 +32,14 @@ impl Engine {
         }
     }
 
+    /// The same for one key, which need not wait for a failed write of others.
+    pub(crate) fn require_key_commit(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8]) {
+        match self.log.as_ref().filter(|log| log.has_fault() && batch.holding.is_none()) {
+            Some(log) => log.extend_commit_to_key(vnode, key, &mut batch.commit),
+            None => self.require_commit(batch, vnode),
+        }
+    }
+
     /// The same after a read command on these vnodes.
     #[inline(always)]
     pub(crate) fn require_read_commit(

@@ -157,6 +157,8 @@ pub struct Engine {
     pub(super) damaged: DamagedVnodes,
     /// Whether the WAL is not writable, so that replicated writes are not stored.
     pub(super) is_ignoring_changes: AtomicBool,
+    /// Whether its `linear` group could commit only with a follower whose disk is full.
+    pub(super) needs_full_follower: AtomicBool,
     /// Whether the end of a data loss is being persisted.
     pub(super) is_clearing_loss: AtomicBool,
     metrics: Arc<Metrics>,
@@ -203,6 +205,7 @@ impl Engine {
             log,
             node_state,
             is_ignoring_changes: AtomicBool::new(false),
+            needs_full_follower: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),
             segment_size,
@@ -404,7 +407,7 @@ impl Engine {
         {
             return Some(error);
         }
-        let why = self.log_error().filter(|_| flags.has(Flag::Write))?;
+        let why = self.disk_error().filter(|_| flags.has(Flag::Write))?;
         Some(WriteError::Misconf(why))
     }
 
@@ -426,6 +429,13 @@ impl Engine {
     /// Why the WAL is not writable, if it is not.
     pub fn log_error(&self) -> Option<String> {
         self.log.as_ref()?.write_error()
+    }
+
+    /// Why the disks that a write needs cannot take it, if they cannot.
+    pub(super) fn disk_error(&self) -> Option<String> {
+        let is_remote = self.needs_full_follower.load(Ordering::Relaxed);
+        let remote = || "the disks of too many other replicas are full or failing".to_owned();
+        self.log_error().or_else(|| is_remote.then(remote))
     }
 
     /// Waits until all writes so far are durable, also the groups'. Returns whether that succeeded.

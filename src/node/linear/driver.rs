@@ -331,6 +331,8 @@ impl GroupDriver {
             None => {}
         }
         events.into_iter().for_each(|event| self.on_event(event, now));
+        let disk_health = self.store.as_ref().map(GroupStore::disk_health);
+        self.replica.set_disk_health(disk_health.unwrap_or_default());
         if is_tick {
             self.next_tick_at = now.0.next_tick(TICK_MS);
             self.tick(now);
@@ -445,7 +447,6 @@ impl GroupDriver {
 
     fn tick(&mut self, now: (MonotonicMs, UnixMs)) {
         let (store, node) = (self.store.as_ref(), &self.handle.loader.node.engine);
-        self.replica.set_disk_health(store.map(GroupStore::disk_health).unwrap_or_default());
         let is_retaining = self.replica.retained_position().is_some();
         if is_retaining && store.is_some_and(|store| store.is_too_large(node)) {
             self.replica.on_lane_too_large();
@@ -620,6 +621,8 @@ impl GroupDriver {
         let route = self.replica.route(now);
         if let Some(store) = &self.store {
             store.gate.clock_offset.store(self.replica.clock_offset(), Ordering::SeqCst);
+            let is_needed = self.replica.needs_full_follower(now);
+            store.scheduler.engine.needs_full_follower.store(is_needed, Ordering::Relaxed);
             store.log.set_retained_position(self.replica.retained_position());
             store.log.set_stable_position(self.replica.stable_position());
         }

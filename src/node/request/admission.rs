@@ -49,7 +49,7 @@ impl Rejection {
         match self {
             Rejection::Routing(AdmissionError::NoQuorum(_)) => is_read_only_txn(request),
             Rejection::Write(WriteError::Misconf(_)) if is_lone_script => {
-                engine.log_error().is_some()
+                engine.disk_error().is_some()
             }
             Rejection::Write(WriteError::Misconf(_)) => {
                 is_read_only_txn(request) || is_read_part(request)
@@ -98,7 +98,8 @@ impl QuorumCoordinator {
                 return Err(rejection);
             }
             let plan = self.admit_as(request, false, vnode, now)?;
-            if plan.needs_quorum_round(true) { Err(rejection) } else { Ok(plan) }
+            let can_run = plan.needs_read_only || !plan.needs_quorum_round(true);
+            if can_run { Ok(plan) } else { Err(rejection) }
         })
     }
 

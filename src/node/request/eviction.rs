@@ -127,7 +127,7 @@ impl Scheduler {
         mut next: impl FnMut(&mut Batch, PolicyLookup<'_>) -> Option<Victim>,
     ) -> bool {
         let topology = self.cluster.topology();
-        if self.engine.is_loading() || self.engine.log_error().is_some() {
+        if self.engine.is_loading() || self.engine.disk_error().is_some() {
             return false;
         }
         let default = self.engine.eviction_policy();

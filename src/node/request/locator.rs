@@ -169,6 +169,7 @@ impl KeyLocator {
             .chain(here.then_some(me))
             .find(is_eligible)
             .or(coordinator)
+            .or_else(|| routes.read_only_replicas(vnode).next())
     }
 
     /// Prefetches the memory that requests for these keys will touch. Returns the keys' slots, for

@@ -331,3 +331,39 @@ fn scripts_and_reads_across_shards_continue_on_a_full_disk() {
         }
     });
 }
+
+#[test]
+fn reads_continue_while_most_disks_are_full() {
+    let check = |nodes: usize, level: &str, spared: usize| {
+        let cluster = &start(nodes, EVENTUAL, "--segment-size 1mb");
+        let case = format!("{nodes} nodes, {level}, all but n{spared}");
+        run(cluster, 1, &format!("KV.KEYSPACE CREATE k: LEVEL {level}"));
+        run(cluster, 1, "MSET k:{a}x 1 k:{a}y 2");
+        settle();
+        (1..=nodes).for_each(|node| cluster.set_disk_full(node, node != spared));
+        let is_rejected = |nth: &usize| {
+            let write = format!("MSET k:{{a}}{nth} {} k:{{a}}last {nth}", random_text(60_000));
+            try_run(cluster, nth % nodes + 1, &write) != Value::ok()
+        };
+        assert!((0..1_000).filter(is_rejected).nth(12).is_some(), "{case}");
+        settle();
+        for node in 1..=nodes {
+            let read = |words| try_run(cluster, node, words);
+            assert_eq!(read("GET k:{a}x"), Value::bulk("1"), "{case}, at n{node}");
+            assert_eq!(read("EXISTS k:{a}x k:{a}y"), Value::Integer(2), "{case}, at n{node}");
+            let listed = Value::Array(vec![Value::bulk("k:{a}x")]);
+            assert_eq!(read("KEYS *x"), listed, "{case}, at n{node}");
+            let script = read("EVAL_RO return(redis.call('get',KEYS[1])) 1 k:{a}y");
+            assert_eq!(script, Value::bulk("2"), "{case}, at n{node}");
+        }
+        (1..=nodes).for_each(|node| cluster.set_disk_full(node, false));
+        run(cluster, 1, "SET k:{a}x new");
+    };
+    simulate(move || {
+        for level in ["eventual", "quorum", "linear"] {
+            [(3, 0), (3, 1), (3, 2), (4, 0)]
+                .into_iter()
+                .for_each(|(n, spared)| check(n, level, spared));
+        }
+    });
+}

@@ -236,7 +236,14 @@ impl QuorumCoordinator {
         let seen = seen.unwrap_or_else(|| {
             SmallVec::from_elem(ObservedEntry::default(), work.each_key().len())
         });
-        let (others, mut effects) = (self.cluster.routes.other_replicas(vnode), Vec::new());
+        let routes = &self.cluster.routes;
+        let (mut others, mut effects) = (routes.other_replicas(vnode), Vec::new());
+        if plan.needs_read_only {
+            for node in routes.read_only_replicas(vnode).map(|peer| routes.node(peer)) {
+                // It may have been eligible a moment ago.
+                others.extend((!others.contains(&node)).then_some(node));
+            }
+        }
         let mut machine =
             operation::QuorumOperation::start(writes, &others, plan, seen, &mut effects);
         let position = match work.keys[..] {

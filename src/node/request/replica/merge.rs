@@ -76,7 +76,8 @@ impl ReplicaReceiver {
         waiting: &SharedWaitingRecords,
     ) {
         self.cluster.unsettled.on_change(&self.engine.node_state, |pending| {
-            pending.on_streamed_write(self.cluster.routes.node(peer))
+            self.accepts_changes_for(vnode)
+                && pending.on_streamed_write(self.cluster.routes.node(peer))
         });
         let merged = self.merge_encoded(batch, vnode, bytes, None);
         if merged.lacks_base {

@@ -374,7 +374,7 @@ impl LocalTxn<'_> {
             !matches!(what, AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch);
         let capacity_error = match is_script {
             true => {
-                engine.log_error().map(WriteError::Misconf).or_else(|| engine.capacity_error(now))
+                engine.disk_error().map(WriteError::Misconf).or_else(|| engine.capacity_error(now))
             }
             false => None,
         };
