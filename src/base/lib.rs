@@ -17,6 +17,7 @@ pub mod relocation;
 pub mod restore_marker;
 pub mod rng;
 pub mod shared_map;
+pub mod shared_sort;
 pub mod size;
 pub mod threshold;
 pub mod time;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::shared_sort::SharedSort;
 
 use super::context::{CausalContext, CountedDot};
 
@@ -14,7 +15,7 @@ impl CausalContext {
     /// The text of the context, given the node of each actor.
     pub fn to_text(&self, node_of: &dyn Fn(Actor) -> NodeId) -> String {
         let mut dots = Vec::from_iter(self.vector().iter().chain(self.cloud()).map(|it| it.dot));
-        dots.sort_unstable_by_key(|dot| (dot.actor.boot().is_none(), dot.actor.boot(), *dot));
+        dots.shared_sort_by_key(|dot| (dot.actor.boot().is_none(), dot.actor.boot(), *dot));
         let (mut labels, mut numbers) = (BTreeMap::new(), BTreeMap::<NodeId, Vec<u32>>::new());
         for actor in dots.into_iter().map(|dot| dot.actor) {
             labels.entry(actor).or_insert_with(|| {
@@ -35,7 +36,7 @@ impl CausalContext {
             }
         };
         let mut vector = self.vector().to_vec();
-        vector.sort_unstable_by_key(|mark| labels[&mark.dot.actor]);
+        vector.shared_sort_by_key(|mark| labels[&mark.dot.actor]);
         let vector = format!("D({})", Vec::from_iter(vector.iter().map(pair)).join(","));
         self.cloud().iter().fold(vector, |text, mark| text + "+" + &pair(mark))
     }

@@ -8,6 +8,7 @@
 use std::io;
 
 use kvorum_base::invisible_chars::strip_byte_order_mark;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_config::settings::Settings;
 use kvorum_node::hash_seed;
 use kvorum_peer::options::ClusterSecret;
@@ -47,7 +48,7 @@ fn spellings<'a>(
         let plain = Some(strip_byte_order_mark(text.as_bytes())).filter(|rest| !rest.is_empty());
         let mut both = [plain.unwrap_or(text.as_bytes()), text.as_bytes()]
             .map(|spelling| ClusterSecret(spelling.to_vec()));
-        both.sort_by_key(|spelling| last_rank(spelling).unwrap_or(usize::MAX));
+        both.shared_sort_by_key(|spelling| last_rank(spelling).unwrap_or(usize::MAX));
         both.into()
     };
     let (preferred, others): (Vec<_>, Vec<_>) = given.map(both).unzip();

@@ -1,5 +1,7 @@
 //! The `bind` setting: the IP addresses that a node listens on, in Redis's notation.
 
+use kvorum_base::shared_sort::SharedSort;
+
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 
@@ -117,7 +119,7 @@ impl BindAddresses {
     /// The addresses at which this machine reaches the listeners, the best to advertise first.
     pub(super) fn reachable(&self) -> Vec<IpAddr> {
         let mut all = self.0.clone();
-        all.sort_by_key(|address| (address.is_optional, address.reachable().is_loopback()));
+        all.shared_sort_by_key(|address| (address.is_optional, address.reachable().is_loopback()));
         all.into_iter().map(BindAddress::reachable).collect()
     }
 }

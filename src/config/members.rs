@@ -1,6 +1,7 @@
 //! Parses and formats `--members`.
 
 use kvorum_base::id::NodeId;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_ring::member::{Address, DEFAULT_REGION, Member};
 use kvorum_ring::region::{ANY_REGION, Home};
 use kvorum_ring::topology::MEMBERS_MAX;
@@ -20,7 +21,7 @@ pub fn members(text: &str) -> Result<Vec<Member>, String> {
             member(entry, position).map_err(|why| format!("in {entry:?}: {why}; {MEMBER_FORM}"))
         })
         .collect::<Result<_, _>>()?;
-    members.sort_by_key(|member| member.node);
+    members.shared_sort_by_key(|member| member.node);
     for (position, member) in members.iter().enumerate() {
         for other in &members[..position] {
             if other.node == member.node {

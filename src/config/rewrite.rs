@@ -4,6 +4,8 @@ use std::path::Path;
 
 use toml::de::DeTable;
 
+use kvorum_base::shared_sort::SharedSort;
+
 use super::descriptor::SettingDescriptor;
 use super::encoding::CommentedText;
 use super::redis_conf;
@@ -39,7 +41,7 @@ fn with_value(
         .filter(|(key, _)| descriptor.names().any(|name| name == key.get_ref()))
         .map(|(_, value)| value.span())
         .collect();
-    spans.sort_by_key(|span| span.start);
+    spans.shared_sort_by_key(|span| span.start);
     // A line after a table's header would belong to that table.
     let line_starts = entries().map(|(key, _)| line_start(&text, key.span().start));
     let first_header = line_starts.filter(|&at| text[at..].trim_start().starts_with('[')).min();

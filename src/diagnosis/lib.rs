@@ -25,6 +25,8 @@ pub mod problem;
 mod tests;
 pub mod wording;
 
+use kvorum_base::shared_sort::SharedSort;
+
 use facts::ClusterFacts;
 use problem::{Problem, ProblemKind, Severity};
 
@@ -40,6 +42,6 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Problem> {
     let mut problems = availability::problems(facts);
     problems.extend(node_health::problems(facts));
     problems.extend(outage::unexplained(facts, &problems));
-    problems.sort_by_key(|problem| (problem.severity, problem.kind));
+    problems.shared_sort_by_key(|problem| (problem.severity, problem.kind));
     problems
 }

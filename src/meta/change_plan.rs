@@ -6,6 +6,7 @@ use std::fmt;
 
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_ring::layout::{Layout, decode_layout, encode_layout};
 use kvorum_ring::member::Member;
@@ -203,7 +204,7 @@ pub fn plan(document: &TopologyDocument, ops: &[TopologyOp]) -> Result<TopologyC
     };
     let mut to = before.clone();
     ops.iter().try_for_each(|op| op.apply_to(document, &mut to))?;
-    to.members.sort_by_key(|member| member.node);
+    to.members.shared_sort_by_key(|member| member.node);
     let capacity = to.regions.capacity(0, &to.members);
     if capacity == 0 {
         return Err(PlanError::NoMembersLeft);

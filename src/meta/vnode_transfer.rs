@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_ring::topology::regions::Fill;
 use kvorum_ring::topology::{Epoch, Placement};
 
@@ -53,7 +54,7 @@ fn sources_of(
     let alive = |part: &Placement| part.replicas.iter().filter(is_alive).count();
     let mut parts = document.topology.split_placement(vnode, document.topology.placement(vnode));
     parts.retain(|part| alive(part) > 0);
-    parts.sort_by_key(|part| !part.pending.contains(&fill.node));
+    parts.shared_sort_by_key(|part| !part.pending.contains(&fill.node));
     let wanted = parts
         .iter()
         .enumerate()

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_base::id::NodeId;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::time::MonotonicMs;
 use kvorum_ring::member::Member;
 
@@ -30,7 +31,9 @@ pub(crate) fn select_voters(members: &[Member], before: &BTreeSet<NodeId>) -> BT
             && members.iter().any(|other| other.region == member.region && other.weight > 0)
     };
     let mut left: Vec<&Member> = members.iter().collect();
-    left.sort_by_key(|member| (member.weight == 0, !before.contains(&member.node), member.node));
+    left.shared_sort_by_key(|member| {
+        (member.weight == 0, !before.contains(&member.node), member.node)
+    });
     let mut chosen: Vec<&Member> = Vec::new();
     while chosen.len() < count {
         let crowding = |member: &Member| {

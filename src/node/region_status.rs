@@ -4,6 +4,7 @@
 //! Each node measures that for its own writes, and sends the result with its heartbeats.
 
 use kvorum_base::id::VnodeId;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_ring::keyspace_ring::{Ring, first_vnode};
 use kvorum_ring::topology::Topology;
@@ -45,7 +46,7 @@ impl Node {
             let mut lags: Vec<u64> =
                 peers.map(|peer| self.replication.staleness_ms(peer)).collect();
             // A write is sent to as many members as the group has, and one of them is enough.
-            lags.sort_unstable_by(|one, other| other.cmp(one));
+            lags.shared_sort_by(|one, other| other.cmp(one));
             lags.get(group.len() - 1).copied().filter(|_| region != own.region)
         };
         groups.filter_map(lag_of).min()

@@ -6,6 +6,7 @@
 
 use kvorum_base::branch_hint::cold_path;
 use kvorum_base::id::VnodeId;
+use kvorum_base::shared_sort::SharedSort;
 
 use super::database::{Database, StoredKey, keyspace_vnode, name_of};
 use super::keyspace_ring::{KeyspaceRing, Ring};
@@ -46,7 +47,7 @@ impl KeyPlacement {
         let mut prefixes: Vec<PrefixPlacement> =
             open.chain(closed.map(|prefix_move| placement(&prefix_move.prefix, true))).collect();
         // Of two entries with the same prefix, the closed one sorts last and wins.
-        prefixes.sort();
+        prefixes.shared_sort();
         // Other nodes may already know that the prefix move has finished.
         let is_used = |keyspace_ring| {
             keyspaces.uses(keyspace_ring)

@@ -18,6 +18,7 @@ use std::ops::Range;
 
 use kvorum_base::id::{NodeId, Slot, VnodeId};
 use kvorum_base::limits::{REPLICAS_MAX, VNODES_MAX};
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
@@ -117,8 +118,9 @@ impl KeyspaceRing {
             let with = |one: &Member| count(taken, one.node) as u64 + 1;
             (with(a) * u64::from(b.weight)).cmp(&(with(b) * u64::from(a.weight)))
         };
-        least_loaded
-            .sort_by(|a, b| by(Assignment::coordinated, a, b).then(by(Assignment::load, a, b)));
+        least_loaded.shared_sort_by(|a, b| {
+            by(Assignment::coordinated, a, b).then(by(Assignment::load, a, b))
+        });
         let lists = vec![least_loaded.iter().take(n).map(|one| one.node).collect()];
         let preferred = (self.layout() == Layout::Together).then_some(Assignment { lists });
         plan(members, self.count, n, preferred.as_ref())

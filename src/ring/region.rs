@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use kvorum_base::limits::{REPLICAS_MAX, VNODES_MAX};
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::member::{DEFAULT_REGION, Member};
@@ -350,7 +351,7 @@ impl Regions {
     /// regions that may not store it.
     pub fn rank(&self, scope: &RingScope, members: &mut Vec<&Member>) {
         members.retain(|member| scope.allows(&member.region));
-        members.sort_by_key(|&member| {
+        members.shared_sort_by_key(|&member| {
             let position = self.names.iter().position(|name| *name == member.region);
             (member.region != scope.home.name(), position.unwrap_or(usize::MAX), &member.region)
         });

@@ -31,6 +31,7 @@ use std::fmt;
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{NodeId, Slot, VnodeId};
 use kvorum_base::limits::REPLICAS_MAX;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
@@ -212,7 +213,7 @@ impl Topology {
         contract: Contract,
         home: Option<Home>,
     ) -> Result<Topology, TopologyError> {
-        members.sort_by_key(|member| member.node);
+        members.shared_sort_by_key(|member| member.node);
         check(cluster, &members, vnodes)?;
         let regions =
             Regions::of_founders(&members, home, (contract.n(), contract.counts_per_region()))
@@ -248,7 +249,7 @@ impl Topology {
         contract: Contract,
         mut table: Vec<Placement>,
     ) -> Result<Topology, TopologyError> {
-        members.sort_by_key(|member| member.node);
+        members.shared_sort_by_key(|member| member.node);
         check(&self.cluster, &members, self.main_vnodes())?;
         if table.len() != self.table.len() {
             return Err(TopologyError::BadPlacement(VnodeId(0)));
@@ -396,7 +397,7 @@ impl Topology {
     /// The members with a weight above 0, highest weight first.
     pub fn members_by_weight(&self) -> Vec<NodeId> {
         let mut weighted: Vec<&Member> = self.members.iter().filter(|one| one.weight > 0).collect();
-        weighted.sort_by_key(|member| (Reverse(member.weight), member.node));
+        weighted.shared_sort_by_key(|member| (Reverse(member.weight), member.node));
         weighted.into_iter().map(|member| member.node).collect()
     }
 
@@ -439,7 +440,7 @@ impl Topology {
             .filter(|one| one.weight > 0 && !replicas.contains(&one.node))
             .filter(|one| scope.is_none_or(|scope| scope.allows(&one.region)))
             .collect();
-        left.sort_by_key(|member| (affinity(vnode, member.node), member.node));
+        left.shared_sort_by_key(|member| (affinity(vnode, member.node), member.node));
         let held = replicas.iter().filter_map(|&node| self.member(node));
         let mut zones: Vec<&str> = held.map(|member| &*member.zone).collect();
         let mut order = Vec::with_capacity(left.len());

@@ -16,6 +16,7 @@ use super::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError
 use super::run::{RunContext, with_run};
 use super::source::ScriptSha;
 use super::state::LuaSandbox;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_resp::reply::Reply;
 
 /// A loaded function library.
@@ -290,7 +291,7 @@ pub(crate) fn load(
     if infos.is_empty() {
         return Err("ERR No functions registered".to_owned());
     }
-    infos.sort_by(|a, b| a.name.cmp(&b.name));
+    infos.shared_sort_by(|a, b| a.name.cmp(&b.name));
     Ok((infos, functions))
 }
 

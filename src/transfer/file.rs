@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
 
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_rdb::file::{has_compression_envelope, has_header};
 use kvorum_resp::inline::{self, ArgRanges};
 
@@ -269,7 +270,7 @@ fn parse_manifest(text: &[u8]) -> io::Result<Vec<String>> {
         files.push(parse().ok_or_else(invalid)?);
     }
     files.retain(|(kind, ..)| *kind != b'h');
-    files.sort();
+    files.shared_sort();
     if files.is_empty() || files.get(1).is_some_and(|(kind, ..)| *kind == b'b') {
         return Err(io::Error::other("the manifest lists no file, or several base files"));
     }

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
 
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::key::dump::native_payload_as_rdb;
 use kvorum_rdb::value::RdbValue;
 use kvorum_rdb::{Dialect, payload};
@@ -170,7 +171,7 @@ pub(super) fn libraries(server: &mut dyn Requester) -> io::Result<Vec<Vec<u8>>> 
     let body = dump.as_bytes().and_then(payload::checked_body);
     let texts = body.and_then(|body| payload::decode_libraries(body, usize::MAX).ok());
     let mut texts = texts.ok_or_else(|| io::Error::other("unexpected reply to FUNCTION DUMP"))?;
-    texts.sort();
+    texts.shared_sort();
     Ok(texts)
 }
 

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use parking_lot::Mutex;
 
 use kvorum_base::limits::SLOTS;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_config::tls::connector::TlsConnector;
 use kvorum_resp::value::RespValue;
 use kvorum_ring::slot::slot_of;
@@ -202,7 +203,7 @@ impl LiveSource {
         let mut nodes = cluster_nodes(&mut connection, address)?;
         *self.other_nodes.lock() = nodes.iter().map(|node| node.shard.address.clone()).collect();
         nodes.retain(|node| node.is_primary);
-        nodes.sort_by(|one, other| one.shard.slots.cmp(&other.shard.slots));
+        nodes.shared_sort_by(|one, other| one.shard.slots.cmp(&other.shard.slots));
         if nodes.iter().all(|node| node.shard.slots.0.is_empty()) {
             return Err(io::Error::other(format!("the cluster of {address} has no slots")));
         }

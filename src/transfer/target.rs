@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvorum_base::limits::{KEY_SIZE_MAX, VALUE_SIZE_MAX};
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_resp::value::RespValue;
 use kvorum_ring::database::HEADER_SIZE;
 use kvorum_runtime::thread;
@@ -140,7 +141,7 @@ impl TargetCluster {
         };
         let mut nodes = cluster_nodes(&mut connection, &self.address)?;
         nodes.retain(|node| node.is_myself || is_reachable(&node.shard.address.host));
-        nodes.sort_by_key(|node| (!node.is_myself, node.is_failed));
+        nodes.shared_sort_by_key(|node| (!node.is_myself, node.is_failed));
         self.members = nodes.into_iter().map(|node| (node.id, node.shard.address)).collect();
         Ok(())
     }

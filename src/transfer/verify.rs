@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::string::hyperloglog_sketch::{HllRegisters, HllSketch, SketchEncoding};
 use kvorum_rdb::encode::clamp_field_deadlines;
 use kvorum_rdb::value::{RdbConsumer, RdbGroup, RdbValue};
@@ -177,7 +178,7 @@ impl<'a> Comparison<'a> {
             let Some(own) = source_libraries(connection, report)? else { return Ok(None) };
             texts.extend(own);
         }
-        texts.sort();
+        texts.shared_sort();
         texts.dedup();
         Ok((texts != libraries(&mut self.node)?).then_some(texts))
     }
@@ -291,7 +292,8 @@ fn list_differences(
         report.show_status(|_| format!("compared {}", counted(compared, "key")));
         Ok(())
     })?;
-    suspects.sort_by(|one, other| (one.database, &one.key).cmp(&(other.database, &other.key)));
+    suspects
+        .shared_sort_by(|one, other| (one.database, &one.key).cmp(&(other.database, &other.key)));
     suspects.dedup_by(|one, other| (one.database, &one.key) == (other.database, &other.key));
     for _ in 0..RECHECKS {
         if suspects.is_empty() || overflow > 0 {

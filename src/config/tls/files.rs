@@ -12,6 +12,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 
+use kvorum_base::shared_sort::SharedSort;
+
 use crate::encoding::read_without_marks;
 
 use super::certificate::CertificateInfo;
@@ -162,7 +164,7 @@ fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, String> {
     let entries =
         fs::read_dir(dir).map_err(|why| format!("cannot read {}: {why}", dir.display()))?;
     let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    paths.sort();
+    paths.shared_sort();
     Ok(paths)
 }
 

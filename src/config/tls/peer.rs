@@ -21,6 +21,8 @@ use rustls::{
     RootCertStore, ServerConfig, SignatureScheme,
 };
 
+use kvorum_base::shared_sort::SharedSort;
+
 use super::files::provider;
 
 /// The ALPN name by which an initiator asks for a temporary key.
@@ -82,7 +84,7 @@ pub(super) fn builders(
     let mut provider = CryptoProvider::clone(&provider());
     // The cheapest cipher where the processor has AES instructions.
     let fastest = CipherSuite::TLS13_AES_128_GCM_SHA256;
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != fastest);
+    provider.cipher_suites.shared_sort_by_key(|suite| suite.suite() != fastest);
     let (algorithms, provider) = (provider.signature_verification_algorithms, Arc::new(provider));
     let initiator_verifier = match &authorities {
         None => WebPkiClientVerifier::no_client_auth(),

@@ -12,6 +12,7 @@ use crate::layout::Layout;
 use crate::member::Member;
 use crate::planner::{Assignment, plan};
 use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::shared_sort::SharedSort;
 
 use super::{Placement, Topology};
 
@@ -23,7 +24,7 @@ pub fn is_same_set(one: &[NodeId], other: &[NodeId]) -> bool {
 /// Sorts `list` into the order in which its nodes coordinate: by weight, then by id.
 pub fn sort_by_priority(list: &mut [NodeId], members: &[Member]) {
     let weight = |node| members.iter().find(|one| one.node == node).map_or(0, |one| one.weight);
-    list.sort_by_key(|&node| (Reverse(weight(node)), node));
+    list.shared_sort_by_key(|&node| (Reverse(weight(node)), node));
 }
 
 /// Plans a ring whose `vnodes` vnodes all have the same `n` replicas. As many nodes of `previous`

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::spec::Spec;
 use kvorum_command::spec::error::CommandError;
 use kvorum_command::spec::error::subcommand_syntax_error;
@@ -199,7 +200,7 @@ fn list(
         &server.node.access.table(),
     )?;
     let mut clients = select(server, session, &filter);
-    clients.sort_by_key(|client| filter.position_of(client));
+    clients.shared_sort_by_key(|client| filter.position_of(client));
     let mut text = String::new();
     for client in clients {
         let current_args = if client.id == session.client.id { args } else { &[] };

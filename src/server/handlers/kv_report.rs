@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::spec::handler::Report;
 use kvorum_metrics::exposition::MetricSet;
 use kvorum_metrics::latency_buckets::BOUNDS_NS;
@@ -121,7 +122,9 @@ pub(crate) fn run(server: &Server, session: &mut Session, what: Report, args: &[
                 reports.push((node, report));
             }
         }
-        reports.sort_by_key(|(node, _)| node.as_bytes().map(|name| (name.len(), name.to_vec())));
+        reports.shared_sort_by_key(|(node, _)| {
+            node.as_bytes().map(|name| (name.len(), name.to_vec()))
+        });
         let mut out = Reply::new(protocol);
         value::encode(&RespValue::Map(reports), &mut out);
         if replies.fill(position, ReplyBytes::from_slice(&out.bytes)) {

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::spec::Spec;
 use kvorum_ring::database::Database;
 use kvorum_runtime::lock::Mutex;
@@ -61,7 +62,7 @@ impl HotKeySampler {
         thread::sleep(duration);
         self.is_sampling.store(false, Ordering::Relaxed);
         let mut all: Vec<_> = std::mem::take(&mut *self.counts.lock()).into_iter().collect();
-        all.sort_by_key(|(_, count)| Reverse(*count));
+        all.shared_sort_by_key(|(_, count)| Reverse(*count));
         all
     }
 }

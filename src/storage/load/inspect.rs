@@ -28,6 +28,7 @@ use crate::node_state::{self, LastShutdown};
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::VnodeId;
 use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::time::Hlc;
 use kvorum_base::wire::WireError;
 use kvorum_causality::watermark::Watermark;
@@ -508,7 +509,7 @@ fn list(log: &Path) -> io::Result<Vec<SegmentFile>> {
             segments.push(SegmentFile { lane, number, len, path, last });
         }
     }
-    segments.sort_by_key(|segment| (segment.lane, segment.number));
+    segments.shared_sort_by_key(|segment| (segment.lane, segment.number));
     Ok(segments)
 }
 

@@ -35,6 +35,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use kvorum_base::id::VnodeId;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::size::format_thousands;
 use kvorum_base::time::Hlc;
 use kvorum_base::wire::WireError;
@@ -305,7 +306,9 @@ pub(super) fn recover_with_threads(
     count_keys(store, layout, progress);
     let seen = (0..vnode_capacity(layout.vnodes)).map(|vnode| store.hlc(VnodeId(vnode)));
     report.hlc_max = seen.fold(report.hlc_max, Hlc::max);
-    report.corruptions.sort_by_key(|damage| (damage.lane, damage.segment, damage.range.start));
+    report
+        .corruptions
+        .shared_sort_by_key(|damage| (damage.lane, damage.segment, damage.range.start));
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
 }
@@ -337,7 +340,7 @@ fn parallel_map<I: Sync, T: Send>(
         one();
     });
     let mut results = results.into_inner();
-    results.sort_by_key(|(index, _)| *index);
+    results.shared_sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }
 

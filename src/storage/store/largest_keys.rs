@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use kvorum_base::id::VnodeId;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::time::UnixMs;
 use kvorum_ring::database::{Database, flush_marker_scope};
 use kvorum_value::view::ValueKind;
@@ -56,7 +57,7 @@ impl Store {
                         && let Some(view) = keys.view_of(block)
                     {
                         largest.push(SizedKey { key: key.to_vec(), kind: view.kind, bytes });
-                        largest.sort_by_key(|known| Reverse(known.bytes));
+                        largest.shared_sort_by_key(|known| Reverse(known.bytes));
                         largest.truncate(count);
                     }
                 }

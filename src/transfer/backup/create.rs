@@ -11,6 +11,7 @@ use crate::key_scan::{call_patiently, libraries};
 use crate::report::TransferReport;
 use crate::target::{OUTAGE_MAX, RetryTimer, TargetCluster};
 use crate::{about, now_ms, printable};
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::size::format_bytes;
 use kvorum_net::resp_connection::RespConnection;
 use kvorum_resp::value::RespValue;
@@ -97,7 +98,7 @@ pub fn back_up(
     let started = start(node, report)?;
     let libraries = match map_field(&started, "libraries").and_then(strings_of) {
         Some(mut texts) => {
-            texts.sort();
+            texts.shared_sort();
             texts
         }
         None => libraries(node)?,

@@ -20,6 +20,7 @@ use crate::common::slab::SlabKey;
 use crate::common::{Request, VnodeRequest};
 use crate::request::router::Router;
 use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::read_race::ReadRace;
@@ -149,7 +150,7 @@ impl Router {
             .forwarder
             .inflight
             .take_forwards(|forward| forward.retry.as_ref().is_some_and(may_run));
-        lost.sort_by_key(send_order);
+        lost.shared_sort_by_key(send_order);
         for ForwardedRequest { reply_to, retry, routing_deadline, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");
             batch.with_routing_deadline(routing_deadline, |batch| {

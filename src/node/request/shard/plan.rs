@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use kvorum_base::hash::Digest;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::key::sort::has_key_patterns;
 use kvorum_command::spec::flags::{Access, Flag};
 use kvorum_command::spec::handler::AtomicCommand;
@@ -293,7 +294,7 @@ impl StepReplies {
         for (step, mut misses) in std::mem::take(&mut self.misses) {
             let failed = self.replies[step].iter().position(|reply| reply.starts_with(b"-"));
             misses.retain(|(piece, _)| failed.is_none_or(|failed| *piece <= failed));
-            misses.sort_by_key(|(piece, _)| *piece);
+            misses.shared_sort_by_key(|(piece, _)| *piece);
             keys.extend(misses.into_iter().map(|(_, key)| key));
         }
         keys
