@@ -1,4 +1,7 @@
 //! Branch hints. Moving rare code out of the request path keeps that in the instruction cache.
+//!
+//! Without them and `#[inline(never)]`, pipelined commands take 3 to 4 % more CPU time, though no more
+//! instructions. Use both only on that path, and only if a timed run shows a gain.
 
 /// Tells the compiler that the branch which calls this is rarely taken.
 #[cold]

@@ -58,7 +58,6 @@ pub type PrehashedMap<T> = HashMap<u64, T, BuildHasherDefault<IdentityHasher>>;
 
 impl HashSeed {
     /// Hashes a key. Table slot, Merkle tree bucket and scan order are derived from the result.
-    #[inline(never)]
     pub fn hash_key(self, key: &[u8]) -> u64 {
         xxh3_64_with_seed(key, self.0)
     }

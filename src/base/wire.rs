@@ -86,7 +86,7 @@ impl WireWrite for Vec<u8> {
         self.push(value);
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn put_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.push(value as u8 | 0x80);
@@ -100,8 +100,8 @@ impl WireWrite for Vec<u8> {
     }
 }
 
-/// Appends several slices. One loop for all callers takes less of the instruction cache.
-#[inline(never)]
+/// Appends several slices.
+#[inline(never)] // One copy for several hot callers.
 pub fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]]) {
     pieces.iter().for_each(|piece| out.extend_from_slice(piece));
 }
@@ -142,7 +142,7 @@ impl StackBuffer {
     }
 
     /// Moves its bytes to `out`, and appends `following`.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub fn flush_before(&mut self, following: &[u8], out: &mut impl WireWrite) {
         out.put(self.bytes());
         if !following.is_empty() {
@@ -173,7 +173,7 @@ impl WireWrite for StackBuffer {
         self.len += 1;
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn put_varint(&mut self, mut value: u64) {
         let mut at = self.len;
         while value >= 0x80 {
@@ -186,7 +186,6 @@ impl WireWrite for StackBuffer {
 }
 
 /// Appends a multi-byte varint, with a single store if there is enough spare capacity.
-#[inline(never)]
 fn put_long_varint(out: &mut bytes::BytesMut, mut value: u64) {
     if value < 1 << 56 && out.capacity() - out.len() >= 8 {
         let (len, more) = (out.len(), value.ilog2() / 7);
@@ -225,7 +224,6 @@ impl WireWrite for BytesMut {
 }
 
 #[cold]
-#[inline(never)]
 fn put_growing(out: &mut BytesMut, bytes: &[u8]) {
     // With some room for the fields after a large value, which would otherwise copy it.
     out.reserve(bytes.len() + bytes.len() / 256);
@@ -320,7 +318,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn long_varint(&mut self) -> Result<u64, WireError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {

@@ -254,7 +254,7 @@ impl CausalContext {
     }
 
     /// The greatest timestamp of any known write. A coordinator must advance its clock past it.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub fn hlc_max(&self) -> Hlc {
         let held = match &self.vector[..] {
             [only] => only.dot.hlc,
@@ -294,7 +294,6 @@ impl CausalContext {
         }
     }
 
-    #[inline(never)]
     fn advance_run(&mut self, dot: Dot, n: u32, prev: Hlc) {
         let mut run = OutOfOrderRun { prev, last: CountedDot { dot, n } };
         self.out_of_order.retain(|other| {
@@ -319,7 +318,6 @@ impl CausalContext {
 
     /// Adds the next write of an author whose earlier writes are all known. Returns its write count
     /// and the previous write's timestamp. `dot` must be greater than all known dots.
-    #[inline(never)]
     pub fn record_next_write(&mut self, dot: Dot) -> (u32, Hlc) {
         let covered = self.gc_watermark.of(dot.actor);
         if let Some(last) = self.gapless_component(dot.actor) {

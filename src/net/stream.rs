@@ -240,7 +240,6 @@ impl AsyncRead for StreamReader {
 impl TlsReader {
     /// Fills `buffer` with what has arrived, so that a pipeline runs in few batches. Many clients
     /// close without close_notify, so that is no error: the protocols above notice a truncation.
-    #[inline(never)]
     fn poll_read(
         &mut self,
         half: &mut ReadHalf,
@@ -306,7 +305,6 @@ impl StreamWriter {
 }
 
 impl TlsWriter {
-    #[inline(never)]
     fn try_write(&mut self, half: &WriteHalf, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         if self.unreported == 0 {
             self.unreported = self.session.encrypt(parts, &mut self.records)?;

@@ -58,7 +58,7 @@ impl Reply {
     }
 
     /// A tag, a number and a line end.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn header(&mut self, tag: u8, number: i64) {
         // Most lengths and counts are small, and are written with a single store.
         match number {
@@ -81,7 +81,7 @@ impl Reply {
     }
 
     /// Writes the header for a number of up to 13 digits, assembling the line in a register.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn long_header(&mut self, tag: u8, mut number: i64) {
         let (mut line, mut end) = (u128::from(u16::from_le_bytes(*b"\r\n")), self.bytes.len() + 3);
         while number > 0 {
@@ -142,7 +142,7 @@ impl Reply {
     }
 
     /// A bulk string.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub fn bulk(&mut self, bytes: &[u8]) {
         let size = bytes.len() + HEADER_SIZE_MAX + 2;
         if unlikely!(size > UNCHECKED_SIZE_MAX.min(self.bytes.capacity() - self.bytes.len())) {

@@ -493,7 +493,6 @@ fn fast_number(buffer: &[u8], from: usize, tag: u8) -> Option<(usize, usize)> {
 }
 
 /// [`fast_number`] for up to [`FAST_DIGITS_MAX`] digits. Returns the number and the line's length.
-#[inline(never)]
 fn fast_digits(line: &[u8], tag: u8) -> Option<(usize, usize)> {
     let [first, digits @ ..] = line else { return None };
     if *first != tag {

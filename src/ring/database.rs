@@ -147,7 +147,7 @@ const fn may_have_header(stored: &[u8]) -> bool {
     matches!(stored, [0xFE | 0xFF, ..])
 }
 
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn split_header(stored: &[u8]) -> Option<(Database, &[u8])> {
     let [mark, b'{', first, second, b'}', database, rest @ ..] = stored else { return None };
     let name = match (mark, rest) {

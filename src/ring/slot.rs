@@ -33,7 +33,7 @@ pub(crate) const VNODES_MANY: u16 = 1_024;
 const _: () = assert!(SLOTS.is_power_of_two() && VNODES_MANY <= VNODES_MAX);
 
 /// The slot of `key`.
-#[inline(never)]
+#[inline(never)] // One copy for several hot callers.
 pub fn slot_of(key: &[u8]) -> Slot {
     // Most keys have no hash tag, so that one pass does it. Eight lookups at a time overlap.
     let ((words, rest), tables, mut crc) = (key.as_chunks::<8>(), CRC16.table(), 0);
@@ -57,7 +57,7 @@ pub fn slot_of(key: &[u8]) -> Slot {
 
 /// The part of a key that determines its slot: the hash tag between the first `{` and the next `}`,
 /// or the whole key if there is no tag or it is empty.
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn hashed_part(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let rest = &key[open + 1..];

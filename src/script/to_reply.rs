@@ -118,7 +118,7 @@ impl LuaReplyWriter<'_> {
 
     /// Writes the table on top of the stack if one of its fields marks it as a reply type other
     /// than array. May leave extra values above it.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     unsafe fn write_typed_table(&mut self, state: *mut lua_State, depth: usize) -> bool {
         unsafe {
             let top = ffi::lua_gettop(state);
@@ -205,7 +205,7 @@ impl LuaReplyWriter<'_> {
     }
 
     /// Writes the values of the table on top of the stack, from 1 up to the first nil.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     unsafe fn array(&mut self, state: *mut lua_State, depth: usize) {
         // Lua's length is correct unless the table has holes. In that case the header is rewritten.
         let start = self.reply.bytes.len();

@@ -209,7 +209,6 @@ impl Entry {
         self.write(mutation, dot, now, author)
     }
 
-    #[inline(never)]
     fn write(
         &mut self,
         mutation: &Mutation<'_>,
@@ -429,7 +428,7 @@ impl Entry {
     }
 
     /// Removes all live data.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn clear(&mut self) {
         self.meta.clear();
         self.string = Register::default();

@@ -234,7 +234,7 @@ impl<'a> CollectionView<'a> {
     }
 
     /// Number of visible elements.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub fn len(&self) -> usize {
         match self.elements() {
             Elements::Listed(listed) => listed.len(),
@@ -251,7 +251,7 @@ impl<'a> CollectionView<'a> {
     }
 
     /// The field or member of that name; not for lists.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub fn get(&self, name: &[u8]) -> Option<Element<'_>> {
         match self.elements() {
             Elements::Packed(packed) => packed.get(name),
@@ -266,7 +266,6 @@ impl<'a> CollectionView<'a> {
     }
 
     /// Whether there is a field or member of that name.
-    #[inline(never)]
     pub fn contains(&self, name: &[u8]) -> bool {
         match self.elements() {
             Elements::Packed(packed) => packed.contains(name),
@@ -293,7 +292,6 @@ impl<'a> CollectionView<'a> {
     }
 
     /// The element at an index.
-    #[inline(never)]
     pub fn at(&self, index: usize) -> Option<Element<'_>> {
         match self.order() {
             ElementOrder::Listed(all) => all.get(index).cloned(),
@@ -309,7 +307,6 @@ impl<'a> CollectionView<'a> {
     }
 
     /// The value of the list element at an index.
-    #[inline(never)]
     pub fn value_at(&self, index: usize) -> Option<Cow<'_, [u8]>> {
         match self.elements() {
             Elements::Packed(packed) => packed.value_at(index),

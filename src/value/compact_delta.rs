@@ -149,7 +149,6 @@ impl<Marks: Deref<Target = [CountedDot]>, Name: Deref<Target = [u8]>>
     }
 
     /// Appends it as the record of `key`.
-    #[inline(never)]
     pub(super) fn encode_record(&self, key: &[u8], out: &mut BytesMut) {
         let mut head = StackBuffer::new();
         head.put_u8(COMPACT_DELTA);
@@ -243,7 +242,6 @@ impl<'a> CompactDelta<'a> {
     }
 
     /// The equivalent fragment.
-    #[inline(never)]
     pub(crate) fn to_fragment(&self) -> Fragment {
         let mut part = Entry::new();
         for mark in &self.replaced {

@@ -59,7 +59,6 @@ pub fn pack<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
     pack_long(raw, scratch)
 }
 
-#[inline(never)]
 fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
     // A HyperLogLog changes often, and is too close to random for LZ4.
     if raw.starts_with(b"HYLL") {

@@ -100,7 +100,6 @@ impl Editor {
     ///
     /// # Panics
     /// As [`Entry::apply`].
-    #[inline(never)]
     pub fn apply(
         &mut self,
         entry: &mut Entry,
@@ -133,7 +132,6 @@ impl Editor {
 }
 
 /// Whether the entry is one visible string with one metadata version.
-#[inline(never)]
 fn is_one_string(entry: &Entry, now: UnixMs) -> bool {
     match (&entry.meta[..], entry.string.siblings(), &entry.collections[..]) {
         ([meta], [_], []) => {
@@ -145,7 +143,7 @@ fn is_one_string(entry: &Entry, now: UnixMs) -> bool {
 
 /// Whether edits of a collection of `size` bytes are far from its size limit, leave a visible
 /// element or none at all, and are replicated as a fragment.
-#[inline(never)]
+#[inline(never)] // One copy for several hot callers.
 fn are_simple(edits: &EditBatch<'_>, size: usize, has_expired: bool, now: UnixMs) -> bool {
     let is_simple = |edit: &Edit<'_>| match edit {
         Edit::Set { expire_at, .. } => expire_at.is_none_or(|at| at > now),
@@ -159,7 +157,7 @@ fn are_simple(edits: &EditBatch<'_>, size: usize, has_expired: bool, now: UnixMs
     size + edits.size() <= SIMPLE_SIZE_MAX.get() && edits.iter().all(is_simple)
 }
 
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn increment(entry: &mut Entry, amount: Amount, record: &mut RecordWriter<'_>) {
     let dot = add_to_winner(&mut entry.string, amount, record);
     if entry.meta.is_empty() {
@@ -168,7 +166,6 @@ fn increment(entry: &mut Entry, amount: Amount, record: &mut RecordWriter<'_>) {
 }
 
 /// Adds to a register's winning base, or to a new zero base. Returns the dot of that write.
-#[inline(never)]
 fn add_to_winner(register: &mut Register, amount: Amount, record: &mut RecordWriter<'_>) -> Dot {
     let dot = record.next_dot();
     match register.winner_mut() {
@@ -232,8 +229,7 @@ fn is_stored_raw(value: &[u8]) -> bool {
     (1..PACK_SIZE_MIN).contains(&value.len())
 }
 
-/// Edits the elements of one collection. No method is inlined: a command uses few of them, and the
-/// instruction cache is what a mix of commands lacks most.
+/// Edits the elements of one collection.
 struct ElementEditor<'e, 'r> {
     collection: &'e mut Collection,
     context: &'e mut CausalContext,
@@ -242,7 +238,6 @@ struct ElementEditor<'e, 'r> {
 }
 
 impl ElementEditor<'_, '_> {
-    #[inline(never)]
     fn set(&mut self, name: &[u8], value: &[u8], expire_at: Option<UnixMs>) {
         let dot = self.record.next_dot();
         let in_stream = (self.collection.kind() == ValueKind::Stream).then(|| with_dot(name, dot));
@@ -252,20 +247,20 @@ impl ElementEditor<'_, '_> {
         self.record.element(self.context, name, &new, false);
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn set_at(&mut self, index: usize, value: &[u8]) {
         if let Some(name) = self.collection.names(index, 1).pop() {
             self.set(&name, value, None);
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn remove(&mut self, name: &[u8]) {
         self.collection.replace(name, &CellUpdate::Remove, self.record.referenced());
         self.record.element(self.context, name, &CellUpdate::Remove, false);
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn add(&mut self, name: &[u8], amount: Amount) {
         self.collection.update(name, |held| {
             let mut register = held.map(register_of).unwrap_or_default();
@@ -277,7 +272,6 @@ impl ElementEditor<'_, '_> {
     }
 
     /// Also takes those of the `following` edits that it can push together with this one.
-    #[inline(never)]
     fn push(
         &mut self,
         is_first: bool,
@@ -299,7 +293,7 @@ impl ElementEditor<'_, '_> {
         Ok(())
     }
 
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn push_many(&mut self, is_first: bool, first: PlainItem<'_>, following: &mut &[Edit<'_>]) {
         let mut items = Vec::with_capacity(1 + following.len().min(PUSHED_TOGETHER_MAX.get()));
         items.push(first);
@@ -320,7 +314,7 @@ impl ElementEditor<'_, '_> {
         self.record.pushed(&items, !is_first);
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn remove_range(&mut self, index: usize, count: usize) {
         let last = self.collection.len().checked_sub(1);
         let is_at_end = last.is_some_and(|last| index == 0 || index == last);

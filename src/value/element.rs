@@ -144,7 +144,6 @@ pub(super) fn position_in_steps(name: &[u8]) -> u64 {
 ///
 /// # Errors
 /// The name would be too long: too many elements were inserted at this position.
-#[inline(never)]
 pub(super) fn name_between(
     left: Option<&[u8]>,
     right: Option<&[u8]>,

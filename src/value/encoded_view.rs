@@ -16,7 +16,6 @@ use super::view::{KeyView, ValueKind, ViewValue};
 ///
 /// # Panics
 /// As [`Entry::decode_trusted`].
-#[inline(never)]
 pub fn view_encoded(bytes: &[u8], now: UnixMs) -> Option<KeyView<'_>> {
     view_single_version(bytes, now).or_else(|| Entry::decode_trusted(bytes).into_view(now))
 }

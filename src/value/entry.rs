@@ -258,7 +258,7 @@ impl Entry {
         self.view_of_winner(now)
     }
 
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn view_of_winner(&self, now: UnixMs) -> Option<KeyView<'_>> {
         if self.is_partly_expired(now) {
             return self.clone().into_view(now);
@@ -358,7 +358,7 @@ impl Entry {
 
     /// Whether the entry is kept decoded in memory: encoding it on every change would cost too
     /// much, or forget the order of the writes that wait for an earlier one.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub fn is_large(&self) -> bool {
         self.has_large_collection()
             || self.context.has_out_of_order_writes()
@@ -386,7 +386,6 @@ impl Entry {
     }
 
     /// [`Entry::size`] and [`Entry::memory`] in one pass.
-    #[inline(never)]
     pub fn sizes(&self) -> (usize, usize) {
         let (vector, cloud) = (self.context.vector(), self.context.cloud());
         let (string_size, string) =
@@ -489,7 +488,7 @@ impl Entry {
     }
 
     /// The same, if it is visible at `now`.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(super) fn only_visible_collection(&self, now: UnixMs) -> Option<(&KeyMeta, &Collection)> {
         let (meta, collection) = self.only_collection()?;
         let is_visible = meta.expire_at.is_none_or(|at| at > now) && collection.is_visible(now);
@@ -512,7 +511,7 @@ impl Entry {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn visible_winner(&self, now: UnixMs) -> Option<(ValueKind, Option<UnixMs>)> {
         if self.is_partly_expired(now) {
             return self.clone().without_expired(now).visible(now);
@@ -734,7 +733,7 @@ impl Entry {
     // ---- digests ------------------------------------------------------------------------------
 
     /// The digest of all live data; [`Digest::NONE`] for a tombstone.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub fn digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
         let terms = TermHasher { seed, key_hash };
         let mut sum = Digest::NONE;

@@ -85,7 +85,7 @@ impl<'a> EditBatch<'a> {
         std::iter::from_fn(move || first.take().or_else(|| rest.next()))
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn extend(&mut self, edits: impl Iterator<Item = Edit<'a>>) {
         self.rest.extend(edits.inspect(|edit| self.size += edit.size()));
     }
@@ -332,7 +332,6 @@ impl<'a> Mutation<'a> {
     }
 
     /// One edit of a collection.
-    #[inline(never)]
     pub fn edit_one(kind: ValueKind, edit: Edit<'a>) -> Mutation<'a> {
         Mutation::Edit(Box::new(EditBatch {
             kind,

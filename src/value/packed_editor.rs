@@ -153,7 +153,6 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         Some(())
     }
 
-    #[inline(never)]
     fn set_meta(&mut self, meta: KeyMeta) {
         if let Some(hasher) = self.hasher {
             self.digest = self.digest.minus(hasher.meta(self.meta.dot)).plus(hasher.meta(meta.dot));
@@ -162,7 +161,6 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     }
 
     /// Returns whether the edit has used its dot.
-    #[inline(never)]
     fn edit(
         &mut self,
         edit: &Edit<'_>,
@@ -237,7 +235,6 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         delta.replaced.iter().map(|mark| mark.dot).eq(old).then_some(())
     }
 
-    #[inline(never)]
     fn merge_fragment(&mut self, fragment: &Fragment) -> Option<()> {
         let (part, dot, kind) = (fragment.entry(), fragment.dot(), self.meta.kind);
         let (seen, entry, last) = (part.context(), self.entry, self.last.0.dot);
@@ -275,7 +272,6 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     }
 
     /// Replaces or removes an element, and returns the dot that it had.
-    #[inline(never)]
     fn replace(&mut self, name: &[u8], new: Option<(Dot, PackedBytes<'_>)>) -> Option<Option<Dot>> {
         let span = self.find(name)?;
         let PackedBuffers { leaf, actors, .. } = &mut *self.buffers;
@@ -296,7 +292,6 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         PackedChange { entry, dot, digest: self.digest, expire_at }
     }
 
-    #[inline(never)]
     fn find(&self, name: &[u8]) -> Option<ElementSpan> {
         let (kind, PackedBuffers { leaf, actors, .. }) = (self.meta.kind, &*self.buffers);
         let found = match kind {
@@ -320,7 +315,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     }
 
     /// The offset of a pushed element, and its position in steps.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn push_position(&self, is_first: bool) -> Option<(usize, u64)> {
         let leaf = &self.buffers.leaf;
         let (at, neighbour, step) = match leaf.count as usize {
@@ -331,7 +326,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         Some((at, leaf.list_position(neighbour)?.checked_add_signed(step)?))
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn hash(&mut self, hasher: TermHasher, name: &[u8], old: Option<Dot>, new: Option<Dot>) {
         let term = |dot: Option<Dot>| {
             dot.map_or(Digest::NONE, |dot| hasher.element(self.meta.kind, name, dot))

@@ -52,7 +52,6 @@ fn take<const N: usize>(bytes: &[u8], at: &mut usize) -> [u8; N] {
 
 impl<'a> PackedEntry<'a> {
     /// Finds the parts in the encoding of an entry that [is packed](Entry::is_packable).
-    #[inline(never)]
     pub fn new(bytes: &'a [u8]) -> PackedEntry<'a> {
         let at = &mut 0;
         for _ in 0..varint(bytes, at) {
@@ -79,7 +78,6 @@ impl<'a> PackedEntry<'a> {
     }
 
     /// The encoding of a collection that `dot` creates, before it has an element.
-    #[inline(never)]
     pub fn encode_empty(kind: ValueKind, dot: Dot) -> StackBuffer {
         let mut out = StackBuffer::new();
         out.put_u8(1);
@@ -212,7 +210,6 @@ impl<'a> PackedEntry<'a> {
     }
 
     /// Decodes it into `entry`, whose allocations are reused.
-    #[inline(never)]
     pub fn unpack_into(&self, entry: &mut Entry, seed: HashSeed) {
         entry.context.clear();
         self.vector().for_each(|(last, _)| entry.context.push_component(last));
@@ -240,7 +237,6 @@ impl Entry {
         }
     }
 
-    #[inline(never)]
     pub(super) fn start_empty_collection(&mut self, meta: KeyMeta) {
         self.clear();
         self.meta.push(meta);

@@ -25,7 +25,7 @@ pub(super) struct PackedFragment {
 }
 
 impl PackedFragment {
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn clear(&mut self) {
         self.replaced.clear();
         for (count, bytes) in [&mut self.written, &mut self.removed] {
@@ -35,7 +35,6 @@ impl PackedFragment {
     }
 
     /// Adds an element as its leaf has it now, which is empty if it was removed.
-    #[inline(never)]
     pub(super) fn add(
         &mut self,
         (kind, name): (ValueKind, &[u8]),
@@ -58,7 +57,6 @@ impl PackedFragment {
 
     /// Appends the record of a write that has left `entry` with this metadata. `None`, and nothing
     /// appended, if it may have touched an element twice.
-    #[inline(never)]
     pub(super) fn encode(
         &mut self,
         (key, entry): (&[u8], &PackedEntry<'_>),

@@ -149,7 +149,6 @@ impl Entry {
     ///
     /// # Panics
     /// As [`Entry::apply`].
-    #[inline(never)]
     pub fn remove_ranges(
         &mut self,
         key: &[u8],

@@ -217,7 +217,6 @@ impl Record<'_> {
     }
 }
 
-#[inline(never)]
 fn merge_fragment(entry: &mut Entry, fragment: &Fragment) {
     if entry.merge_delta(fragment) {
         entry.prune_losers_among(fragment.entry());

@@ -110,7 +110,6 @@ impl<'r> RecordWriter<'r> {
     }
 
     /// What the fragment carries of a value.
-    #[inline(never)]
     pub(super) fn carry(&mut self, value: &Sibling) -> Register {
         let carried = value.for_fragment(|dot| dot >= self.first);
         let earlier =
@@ -147,7 +146,6 @@ impl<'r> RecordWriter<'r> {
         }
     }
 
-    #[inline(never)]
     fn add_to_fragment(&mut self, name: &[u8], new: &CellUpdate<'_>, is_ascending: bool) {
         let FragmentParts { written, removed, .. } = &mut *self.parts;
         if matches!(new, CellUpdate::Remove) {
@@ -164,7 +162,6 @@ impl<'r> RecordWriter<'r> {
         written.append(name, new);
     }
 
-    #[inline(never)]
     fn finish_compact(&mut self, context: &mut CausalContext, name: &[u8], new: &CellUpdate<'_>) {
         let Some((key, out)) = self.out.take() else { return };
         let (dot, kind) = (self.first, self.kind);
@@ -194,7 +191,7 @@ impl<'r> RecordWriter<'r> {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn encode_fragment(
         &mut self,
         entry: &Entry,
@@ -260,7 +257,6 @@ impl<'r> RecordWriter<'r> {
 pub(super) type WriteSpan = (Hlc, Dot, CountedDot);
 
 /// Appends a fragment's record up to its values. `referenced` has the earlier dots, sorted.
-#[inline(never)]
 pub(super) fn encode_fragment_head(
     out: &mut BytesMut,
     key: &[u8],
@@ -282,7 +278,7 @@ pub(super) fn encode_fragment_head(
     meta.into_iter().for_each(|meta| encode_meta(out, meta));
 }
 
-#[inline(never)]
+#[inline(never)] // One copy for several hot callers.
 fn encode_counted(out: &mut BytesMut, CountedDot { dot, n }: CountedDot) {
     encode_dot(out, dot);
     out.put_varint(n.into());

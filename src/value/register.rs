@@ -449,7 +449,7 @@ impl Register {
     }
 
     /// [`Register::size`] and [`Register::memory`].
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn sizes(&self) -> (usize, usize) {
         (self.size(), self.memory())
     }
@@ -461,7 +461,7 @@ impl Register {
     }
 
     /// Appends the register's bytes.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn encode(&self, out: &mut impl WireWrite) {
         out.put_varint(self.siblings.len() as u64);
         for sibling in &self.siblings {

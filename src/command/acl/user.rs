@@ -179,7 +179,6 @@ impl User {
     }
 
     /// Checks a request whose arity is right. Every route that runs a command calls this.
-    #[inline(never)]
     pub fn check(&self, spec: &Spec, args: &[&[u8]]) -> Result<(), Denial> {
         self.check_named(spec, args)?;
         let Some(denial) = unnamed_reads(spec, args) else { return Ok(()) };

@@ -259,7 +259,7 @@ fn pop<'a>(
     Ok(())
 }
 
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn pop_counted<'a>(
     call: &mut CommandContext<'a, '_>,
     end: ListEnd,

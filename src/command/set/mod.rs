@@ -50,7 +50,7 @@ pub fn sadd(call: &mut CommandContext<'_, '_>) {
     });
 }
 
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn add_all<'a>(members: &[&'a [u8]]) -> Mutation<'a> {
     Mutation::edit(ValueKind::Set, distinct(members.iter().copied()).map(Edit::member))
 }

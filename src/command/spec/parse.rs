@@ -15,7 +15,7 @@ pub fn is_keyword(argument: &[u8], keyword: &str) -> bool {
 }
 
 /// Inlined, this would be unrolled for each keyword.
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn has_same_letters(argument: &[u8], keyword: &str) -> bool {
     argument.eq_ignore_ascii_case(keyword.as_bytes())
 }

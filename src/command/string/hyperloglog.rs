@@ -85,7 +85,6 @@ impl<'v> SketchSiblings<'v> {
     }
 
     /// The mutation that replaces the siblings by the sketch `new`.
-    #[inline(never)]
     fn replacement<'a>(&self, new: Vec<u8>) -> Mutation<'a> {
         match &self.0[..] {
             [old] if old.len() == new.len() && old.len() >= PATCHED_SIZE_MIN.get() => {

@@ -183,7 +183,7 @@ impl<'a> HllSketch<'a> {
 
     /// Skips the runs of a sparse sketch that end at or before register `index`. Returns the byte
     /// offset and first register of the last run skipped, and of the next one.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn skip_runs(&self, index: usize) -> ((usize, usize), (usize, usize)) {
         let (mut last, (mut offset, mut at)) = ((HEADER_SIZE, 0), (HEADER_SIZE, 0));
         while let Some(&first) = self.bytes.get(offset) {
@@ -212,7 +212,7 @@ impl<'a> HllSketch<'a> {
     }
 
     /// The encoded sketch after applying `updates`, or `None` if no register increases.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn with_updates(
         &self,
         updates: impl Iterator<Item = RegisterUpdate>,

@@ -154,7 +154,7 @@ impl<'a> ScoreUpdate<'a> {
     /// The exact increment from the old score to the rounded new one. The stored sum therefore
     /// equals the reply, and a chain of increments gives the same digits as Redis. Infinite or huge
     /// values cannot be expressed as an increment and are assigned instead.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn to_increment_edit(&self) -> Edit<'a> {
         let (old, new) = (self.old.unwrap_or(0.0), self.new);
         let (hi, lo) = difference(new, old);
@@ -166,22 +166,21 @@ impl<'a> ScoreUpdate<'a> {
     }
 }
 
-/// The scores that earlier pairs of a request have set. Most requests have one pair, so no method
-/// is inlined.
+/// The scores that earlier pairs of a request have set.
 struct PendingScores<'a>(HashMap<&'a [u8], f64>);
 
 impl<'a> PendingScores<'a> {
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn new(pairs: usize) -> PendingScores<'a> {
         PendingScores(HashMap::with_capacity(pairs))
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn get(&self, name: &[u8]) -> Option<f64> {
         self.0.get(name).copied()
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn insert(&mut self, name: &'a [u8], score: f64) {
         self.0.insert(name, score);
     }

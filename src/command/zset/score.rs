@@ -53,7 +53,7 @@ fn strtod(text: &[u8]) -> Option<ParsedDouble> {
     parse_signed(text)
 }
 
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn parse_signed(text: &[u8]) -> Option<ParsedDouble> {
     let (negative, magnitude) = match text.first()? {
         b'-' => (true, &text[1..]),

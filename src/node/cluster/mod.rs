@@ -212,7 +212,6 @@ impl Cluster {
     }
 
     /// Appends the keys that a command names.
-    #[inline(never)]
     pub(crate) fn locate_keys<'a>(
         &self,
         command: &ResolvedCommand<'a>,

@@ -85,7 +85,6 @@ impl BlockedClients {
     }
 
     /// Whether clients wait at one of the keys, and will be served as soon as it has elements.
-    #[inline(never)]
     pub(crate) fn any_at(&self, keys: &[&[u8]]) -> bool {
         self.any() && {
             let table = self.table.lock();

@@ -412,7 +412,7 @@ impl Engine {
     }
 
     /// Why the data may not grow, if it may not.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(super) fn capacity_error(&self, now: UnixMs) -> Option<WriteError> {
         match self.store.has_capacity(now) {
             true => self.store.is_disk_limit_reached().then_some(WriteError::DiskLimit),

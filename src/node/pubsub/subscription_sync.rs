@@ -267,7 +267,6 @@ impl PubSub {
     }
 
     /// Sends a barrier behind the messages that the batch has just sent, for their publishers.
-    #[inline(never)]
     pub(crate) fn send_barrier(&self, batch: &mut Batch) {
         let is_recipient = |peer: &MemberIndex| batch.publishers.iter().any(|it| it.1 == *peer);
         let barrier =

@@ -233,7 +233,6 @@ impl RegionService {
     }
 
     /// Handles a region message.
-    #[inline(never)]
     pub(super) fn on_message(self: &Arc<Self>, from: MemberIndex, body: &[u8]) {
         let peer = self.cluster.routes.node(from);
         match RegionMessage::decode(body) {
@@ -298,7 +297,6 @@ impl RegionService {
 
     /// Takes a pub/sub message of a peer in another region, if it must wait for that region's
     /// writes.
-    #[inline(never)]
     pub(super) fn try_hold(&self, from: MemberIndex, message: (u8, &[u8], &[u8])) -> bool {
         let (peer, pubsub) = (self.cluster.routes.node(from), &self.executor.pubsub);
         let mut state = self.state.lock();

@@ -204,6 +204,7 @@ impl Executor {
 
     /// Returns whether this node coordinates `vnode`, and updates whether it announces its
     /// expiries.
+    #[inline(always)]
     fn update_expiry_role(&self, batch: &Batch, vnode: VnodeId, announced: &mut bool) -> bool {
         let routes = &self.cluster.routes;
         let coordinates = routes.route(vnode).coordinator == Some(routes.me());

@@ -170,7 +170,6 @@ impl Scheduler {
         }
     }
 
-    #[inline(never)]
     fn serve_ready_keys(&self, batch: &mut Batch) {
         if self.local.blocked.is_due.load(Ordering::Relaxed)
             && self.local.blocked.is_due.swap(false, Ordering::AcqRel)

@@ -18,7 +18,6 @@ use crate::common::slab::{Slab, SlabKey};
 use crate::replication::ack_waiters::{AckOutcomes, AckTarget};
 use kvorum_base::id::MemberIndex;
 use kvorum_base::time::MonotonicMs;
-use kvorum_base::unlikely;
 use kvorum_coordinator::tally::{AckTally, TallyOutcome};
 use kvorum_metrics::counters::Metrics;
 use kvorum_peer::frame::MessageBatch;
@@ -355,7 +354,7 @@ impl Executor {
         status: FwdStatus,
         reply: &[u8],
     ) {
-        if unlikely!(reply == REPLY_TOO_LONG) {
+        if reply == REPLY_TOO_LONG {
             self.router.split_long_read(batch, SlabKey::of(id));
         }
         let messages = std::mem::take(&mut batch.forwarded_messages);

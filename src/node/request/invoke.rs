@@ -121,7 +121,6 @@ impl LocalExecutor {
 
     /// Runs a read, and then `observe` under the same lock, so that no write comes in between.
     /// `Err` lists the cold keys that it needs; no reply was written.
-    #[inline(never)]
     pub(super) fn read_and_observe<T>(
         &self,
         batch: &mut Batch,

@@ -213,7 +213,7 @@ impl KeyLocator {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn prefetch_in_groups(&self, targets: &[(VnodeId, u64)], writes: bool) {
         let mut sorted = smallvec::SmallVec::<[_; 32]>::from_slice(targets);
         sorted.sort_unstable_by_key(|(vnode, _)| *vnode);

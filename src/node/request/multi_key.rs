@@ -20,7 +20,6 @@ use crate::common::scatter_gather::{PARTLY_WRITTEN_REPLY, integer};
 use crate::common::{ColdKeys, LocatedKey, Request, keys_of, locked_out};
 use kvorum_base::events::EventClass;
 use kvorum_base::id::VnodeId;
-use kvorum_base::unlikely;
 use kvorum_command::spec::fast_path::{FastPath, reply_string};
 use kvorum_command::spec::{ExecKind, ReplyMerge};
 use kvorum_coordinator::operation::KeySnapshots;
@@ -81,7 +80,7 @@ impl<'a> MultiKeyCommand<'a> {
     }
 
     /// Calls `act` with a request whose keys are not located yet.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn with<T>(
         executor: &LocalExecutor,
         request: &Request<'_>,
@@ -124,7 +123,7 @@ impl<'a> MultiKeyCommand<'a> {
         };
         let mut read = self.read_locked(batch, |it| shared.read_vnode(it), out, &mut seen);
         drop(shared);
-        if unlikely!(read.is_err()) && batch.loads_under_locks {
+        if read.is_err() && batch.loads_under_locks {
             let Some(mut txn) = engine.store.write_set(&self.vnodes, exclusive_txn, batch.now)
             else {
                 return locked_out();
@@ -213,7 +212,6 @@ impl<'a> MultiKeyCommand<'a> {
     }
 
     /// The cold keys whose values a write needs, and the bytes of those.
-    #[inline(never)]
     fn needed_values(&self, batch: &Batch, txn: &mut TxnGuard<'_>) -> (ColdKeys, usize) {
         let (mut cold, mut total) = (ColdKeys::new(), 0);
         let mut unused = Reply::new(self.request.protocol);
@@ -251,7 +249,7 @@ impl<'a> MultiKeyCommand<'a> {
                 out.error(format!("ERR the value is on disk and cannot be read: {why}"));
             }
             // The disk has failed just now, or a fallback replica is at a limit of this key.
-            if unlikely!(out.bytes[mark] == b'-') {
+            if out.bytes[mark] == b'-' {
                 if !write.records.ends.is_empty() {
                     out.bytes.truncate(mark);
                     out.bytes.extend_from_slice(PARTLY_WRITTEN_REPLY);

@@ -90,7 +90,7 @@ impl Permits {
 }
 
 impl Permit {
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn issue(
         router: &Router,
         request: &Request<'_>,

@@ -15,7 +15,6 @@ use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::replication::Replication;
-use kvorum_base::unlikely;
 use kvorum_command::spec::ExecKind;
 use kvorum_coordinator::admission::{AdmissionError, RouteDecision};
 use kvorum_peer::message::{ForwardMode, FwdStatus};
@@ -134,7 +133,7 @@ impl Router {
     /// layout.
     #[inline]
     pub(super) fn must_split(&self, request: &Request<'_>) -> bool {
-        unlikely!(request.is_multi_key()) && !self.can_route_whole(request)
+        request.is_multi_key() && !self.can_route_whole(request)
     }
 
     pub(super) fn execute_at(

@@ -170,7 +170,7 @@ impl Run {
         outcome
     }
 
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn execute_as_coordinator(
         &mut self,
         router: &Router,
@@ -206,7 +206,7 @@ impl Run {
         })
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn execute_as_leader(
         &mut self,
         node: &Router,
@@ -256,7 +256,7 @@ impl Run {
     }
 
     /// Holds a reply until W nodes have its write.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn await_acks(
         &mut self,
         router: &Router,
@@ -293,7 +293,6 @@ impl Run {
     }
 
     /// Holds a reply until its group has committed, or until its messages are published.
-    #[inline(never)]
     fn await_commit(
         &mut self,
         scheduler: &Scheduler,
@@ -369,7 +368,7 @@ impl Run {
 
 impl<'r> RunRequest<'r> {
     /// Its keys; `None` if it has none, or is of a kind that no run takes.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn keys(&self, router: &Router) -> Option<Vec<LocatedKey<'r>>> {
         let (Request { spec, args, .. }, cluster) = (*self.request, &router.cluster);
         let is_taken = match spec.run {
@@ -398,7 +397,7 @@ impl<'r> RunRequest<'r> {
     }
 
     /// The same for a multi-key command. A `linear` group runs that as a transaction.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn keys_of_multi_key(&self, router: &Router) -> Option<Vec<LocatedKey<'r>>> {
         let is_taken = MultiKeyCommand::can_run(&router.local, self.request)
             && !router.groups.contains(VnodeId(0))
@@ -409,7 +408,7 @@ impl<'r> RunRequest<'r> {
     }
 
     /// Bytes of its arguments.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn size(&self) -> usize {
         let size_of = |args: &[&[u8]]| args.iter().map(|arg| arg.len()).sum::<usize>();
         match self.body {
@@ -440,7 +439,6 @@ impl<'r> RunRequest<'r> {
     }
 
     /// Runs a transaction, or a command that may have several keys or block.
-    #[inline(never)]
     fn run_on_keys<'c>(
         &self,
         scheduler: &'c Scheduler,

@@ -44,7 +44,7 @@ pub(super) struct WriteContext<'b> {
 impl WriteContext<'_> {
     /// Runs one command and appends its records. `Err` lists the cold keys that it needs; nothing
     /// was changed or written.
-    #[inline]
+    #[inline(always)]
     pub(super) fn run(
         &mut self,
         keys: &mut VnodeWrite<'_>,
@@ -64,7 +64,7 @@ impl WriteContext<'_> {
         self.run_handler(keys, (spec, args), (now, random), out)
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn run_handler(
         &mut self,
         keys: &mut VnodeWrite<'_>,
@@ -115,7 +115,7 @@ impl WriteContext<'_> {
     }
 
     /// Applies the changes of one command as one WAL append and one record for the replicas.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn apply_atomically(
         &mut self,
         keys: &mut VnodeWrite<'_>,
@@ -208,7 +208,7 @@ impl WriteContext<'_> {
 
 /// Writes a plain string by the command's [fast path](FastPath), and replies. Returns `false` if
 /// nothing was done.
-#[inline(never)]
+#[inline(never)] // One copy for several hot callers.
 fn write_plain(
     keys: &mut VnodeWrite<'_>,
     (spec, args): (&Spec, &[&[u8]]),
@@ -253,7 +253,6 @@ pub(super) fn replace_reply(out: &mut Reply, mark: usize, error: ApplyError) {
 impl LocalExecutor {
     /// Runs a command under the vnode's lock and leaves its records in `batch.records`. `Err` lists
     /// the cold keys that it needs; nothing was changed or written.
-    #[inline(never)]
     pub(super) fn write_locked(
         &self,
         batch: &mut Batch,
@@ -312,12 +311,12 @@ impl LocalExecutor {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn is_home_any(&self, vnodes: &[VnodeId]) -> bool {
         vnodes.first().is_some_and(|&vnode| self.role.is_home_any(vnode))
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn is_replica_of(&self, vnodes: &[VnodeId]) -> bool {
         vnodes.iter().all(|&vnode| self.role.is_replica(vnode))
     }

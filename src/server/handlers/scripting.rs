@@ -133,7 +133,6 @@ impl ScriptCall {
         }
     }
 
-    #[inline(never)]
     fn encode(
         self,
         server: &Server,

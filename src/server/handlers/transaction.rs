@@ -173,7 +173,7 @@ impl Session {
     }
 
     /// Turns the queue into one request. `monitored` has the arguments of a monitored EXEC.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn exec_encoded(
         &mut self,
         server: &Server,
@@ -248,7 +248,6 @@ impl Session {
         }
     }
 
-    #[inline(never)]
     fn watch(&mut self, server: &Server, args: &[&[u8]], out: &mut Reply) {
         if self.multi.is_open() {
             return out.error("ERR WATCH inside MULTI is not allowed");

@@ -112,7 +112,7 @@ impl Session {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn end_measurement(&mut self, server: &Server, spec: &'static Spec, args: &[&[u8]]) {
         let slow = self.settings.slowlog_log_slower_than;
         let (now, calls) = (Instant::now(), std::mem::take(&mut self.timer.calls));
@@ -154,7 +154,7 @@ impl Session {
     }
 
     /// Adds the finished measurements to the shared table, under one lock.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(super) fn publish_calls(&mut self, server: &Server) {
         server.node.metrics().commands.record_calls(thread_slot(), &self.timer.unpublished);
         self.timer.unpublished.clear();

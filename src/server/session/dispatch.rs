@@ -143,7 +143,6 @@ impl Session {
     }
 
     /// Records the W of a write, which bounds what WAIT may report.
-    #[inline(never)]
     pub(crate) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
         let w = server.node.cluster.min_w_for(request);
         self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
@@ -165,7 +164,6 @@ impl Session {
     }
 
     /// Runs a request whose spec is known, with the R and W overrides in `quorum`.
-    #[inline(never)]
     pub(crate) fn run(
         &mut self,
         server: &Server,
@@ -214,14 +212,12 @@ impl Session {
             || self.are_all_verbatim(placement, spec, args)
     }
 
-    #[inline(never)]
     fn are_all_verbatim(&self, placement: &KeyPlacement, spec: &Spec, args: &[&[u8]]) -> bool {
         args[1..].iter().all(|arg| is_stored_verbatim(self.database, arg, placement))
             && !spec.can_name_database()
             && (placement.is_main_ring_only() || !spec.has_derived_keys())
     }
 
-    #[inline(never)]
     fn run_renamed(&mut self, server: &Server, request: &Request<'_>, out: &mut Reply) {
         match self.renamed(server, request.spec, request.args) {
             Ok(renamed) => self.run_stored(
@@ -275,7 +271,6 @@ impl Session {
 
     /// Offers a request to the connection's [run](kvorum_node::request::run). Returns `false` if
     /// nothing was done, and it must be routed.
-    #[inline(never)]
     pub(crate) fn run_here(
         &mut self,
         server: &Server,
@@ -308,7 +303,7 @@ impl Session {
     }
 
     /// Accounts for a reply that waits in its run.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn track_held_reply(
         &mut self,
         server: &Server,
@@ -336,7 +331,7 @@ impl Session {
     }
 
     /// Passes a request to the node through `submit`.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn submit(
         &mut self,
         server: &Server,
@@ -398,7 +393,6 @@ impl Session {
     }
 
     /// Runs a command that the session handles itself.
-    #[inline(never)]
     pub(crate) fn run_session_command(
         &mut self,
         server: &Server,
@@ -482,7 +476,7 @@ impl Session {
                     .is_ok_and(|spec| self.conflicts_with_pending(server, spec, request.args))
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn conflicts_with_pending(&self, server: &Server, spec: &'static Spec, args: &[&[u8]]) -> bool {
         // It counts on the earlier writes being committed.
         if spec.name == "waitaof" && self.may_have_written_linear(server) {

@@ -125,7 +125,7 @@ impl FlowWindow {
     }
 
     /// Charges `size` bytes to the last request.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn account(&mut self, size: usize) {
         if let Some(last) = self.groups.back_mut() {
             last.size += size;
@@ -171,7 +171,7 @@ impl FlowWindow {
     }
 
     /// Whether no further request may start.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn is_full(&self) -> bool {
         self.requests >= REQUESTS_MAX || self.requests > 0 && self.memory() >= SIZE_MAX
     }

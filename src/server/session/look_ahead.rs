@@ -67,7 +67,7 @@ fn is_same(one: &[u8], other: &[u8]) -> bool {
 
 impl<'b> LookAhead<'b> {
     /// Scans up to `count_max` requests.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn scan(
         &mut self,
         mut input: &'b [u8],
@@ -135,7 +135,7 @@ impl<'b> LookAhead<'b> {
     }
 
     /// Computes the requests' slots, and prefetches the memory of their first keys.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn prefetch(&mut self, router: &Router, database: Database) {
         let (mut targets, mut found) = ([(VnodeId(0), 0); LOOK_AHEAD], 0);
         let (args, mut at, mut writes) = (&self.args[..], 0, false);
@@ -167,7 +167,7 @@ impl<'b> LookAhead<'b> {
     }
 
     /// Prefetches the elements that requests for one key probably name.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn prefetch_elements(&self, router: &Router, key: &[u8]) {
         let element_of = |(request, _)| {
             let ScannedRequest { spec, args, .. } = request;

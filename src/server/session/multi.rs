@@ -177,7 +177,7 @@ impl Session {
     }
 
     /// Queues a request inside MULTI. Returns `false` if it must run at once.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(crate) fn try_queue(
         &mut self,
         server: &Server,

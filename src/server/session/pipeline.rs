@@ -61,7 +61,6 @@ pub(crate) type Arguments<'b> = SmallVec<[&'b [u8]; 8]>;
 
 impl Session {
     /// Runs every complete request of `input`; nothing is awaited.
-    #[inline(never)]
     pub(crate) fn run_batch(
         &mut self,
         server: &Server,
@@ -135,7 +134,7 @@ impl Session {
 
     /// Runs a request unless there is a [reason to stop](Self::stop_reason). Within the caller's
     /// loop, the compiler would leave the rare branches between the common ones.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn run_or_stop(
         &mut self,
         server: &Server,
@@ -254,7 +253,6 @@ impl Session {
 
     /// Moves the reply written to `out` since `mark` into the reply queue, if earlier replies are
     /// pending.
-    #[inline(never)]
     pub(crate) fn queue_reply(&mut self, out: &mut Reply, mark: usize) {
         if self.pending > 0 && out.bytes.len() > mark {
             if !(self.can_share_replies()

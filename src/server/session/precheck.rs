@@ -4,7 +4,6 @@
 use smallvec::SmallVec;
 
 use crate::Server;
-use kvorum_base::unlikely;
 use kvorum_command::key::database::is_stored_verbatim;
 use kvorum_command::spec::Spec;
 use kvorum_command::spec::flags::Flag;
@@ -42,14 +41,14 @@ impl PrecheckedRun {
         let is_valid = |(result, version): &(PrecheckResult, u64)| {
             result.is_passed() && *version == server.node.cluster.version()
         };
-        unlikely!(self.requests > 0) && self.result.as_ref().is_some_and(is_valid)
+        self.requests > 0 && self.result.as_ref().is_some_and(is_valid)
     }
 }
 
 impl Session {
     /// Starts a precheck for the writes at the start of `input`, if `first` needs one. Returns
     /// whether the session must wait for it.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn begin_precheck(
         &mut self,
         server: &Server,
@@ -72,7 +71,6 @@ impl Session {
     }
 
     /// Looks past the look-ahead, so that a deep pipeline does not take many round trips.
-    #[inline(never)]
     fn precheck_writes(
         &mut self,
         server: &Server,

@@ -60,7 +60,7 @@ impl Default for ScriptFetch {
 
 impl Session {
     /// Whether a request must wait for a fetch, which this starts.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(crate) fn must_fetch(
         &mut self,
         server: &Server,
@@ -78,7 +78,7 @@ impl Session {
         may_fetch && self.fetch(server, spec, args)
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn fetch(&mut self, server: &Server, spec: &Spec, args: &[&[u8]]) -> bool {
         // SCRIPT FLUSH and KILL reach the peers from here, before the request is dispatched.
         self.is_authenticated()

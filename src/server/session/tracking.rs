@@ -41,7 +41,7 @@ impl Session {
 
     /// Called before each command. CLIENT CACHING applies to the next command or to a whole
     /// transaction; CLIENT subcommands do not count.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn reset_caching_override(&mut self) {
         if let Some(caching) = &mut self.tracking
             && !self.multi.is_open()
@@ -53,7 +53,7 @@ impl Session {
 
     /// Called after each command. A key can be invalidated after it was tracked and before the
     /// reply has its position. The client would keep that value for good if the push came first.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn order_invalidations(&mut self) {
         if let Some(caching) = &mut self.tracking
             && std::mem::take(&mut caching.is_command_tracked)

@@ -186,7 +186,6 @@ pub(super) fn append_without_checksums(
 
 /// Computes the checksums that are zero in a sequence of whole frames. A copied frame keeps its
 /// own, so that they still cover its way here.
-#[inline(never)]
 pub(super) fn add_checksums(mut frames: &mut [u8]) {
     while let Some((head, rest)) = frames.split_first_chunk_mut::<HEADER_SIZE>() {
         let [a, b, c, d, _, _, checksums @ ..] = *head;

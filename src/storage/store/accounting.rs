@@ -101,7 +101,6 @@ impl LastWrites {
         }
     }
 
-    #[inline(never)]
     fn of_many(entry: &Entry) -> LastWrites {
         if entry.context().cloud().len() > CLOUD_SCAN_LEN_MAX {
             return LastWrites::Unknown;
@@ -205,7 +204,6 @@ impl BlockStats {
     }
 
     /// The same with a digest that the caller has computed, and the block's footprint.
-    #[inline(never)]
     pub(super) fn with_digest(
         digest: Digest,
         key: &[u8],
@@ -229,7 +227,6 @@ impl BlockStats {
     }
 
     /// The statistics of an entry in a large block.
-    #[inline(never)]
     pub(super) fn of_large(
         digest: Digest,
         key: &[u8],

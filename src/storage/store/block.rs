@@ -439,7 +439,6 @@ impl Block {
 
     /// Creates an encoded entry. `hash` is the key's hash, `base` the position of its newest State
     /// frame, and `no_deltas` says that no Join frame follows it.
-    #[inline(never)]
     pub(super) fn entry(
         hash: u64,
         key: &[u8],
@@ -499,7 +498,6 @@ impl Block {
 
     /// The bytes of its entry and its [position](Self::position), if the entry is
     /// [packed](kvorum_value::packed_entry).
-    #[inline(never)]
     pub(super) fn packed(&self) -> Option<(&[u8], LogPosition)> {
         (self.flags() & (ENTRY | PACKED) == ENTRY | PACKED).then(|| {
             let header = self.header();
@@ -732,7 +730,7 @@ impl Block {
 
     /// Position of the key's newest State frame, which is its entire state for a plain string or a
     /// cold entry. `None` if the block stores no position.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(crate) fn position(&self) -> Option<LogPosition> {
         let header = self.header();
         (header.slot & LOCATED != 0).then(|| header.read_position(self.bytes(header)))
@@ -760,7 +758,6 @@ impl Block {
     }
 
     /// Records the position of an entry's newest State frame, and whether no Join frame follows it.
-    #[inline(never)]
     pub(super) fn record_frame(&mut self, (base, no_deltas): (LogPosition, bool)) {
         let header = self.header();
         let bytes = self.bytes_mut(header);

@@ -79,7 +79,7 @@ impl Store {
 
     /// Applies `change` to `entry` as a replica, and appends a dependent record to `out`. Returns
     /// `false`, having done nothing, if the change needs another kind of record.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn apply_dependent(
         &self,
         key: &[u8],

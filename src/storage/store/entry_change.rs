@@ -58,7 +58,7 @@ enum StoredForm {
 }
 
 impl StoredForm {
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn of(entry: &Entry, record: &LoggableRecord<'_>, is_only_replica: bool) -> StoredForm {
         // A patched string stays an entry, so that the next patch changes it in place.
         let is_patched = || matches!(record, LoggableRecord::Delta(bytes) if is_dependent(bytes));
@@ -100,7 +100,7 @@ impl VnodeWrite<'_> {
 
     /// Applies a replica's own write of one element of a large collection, and appends its record.
     /// The entry keeps its form, so little is accounted for. `None` if nothing was done.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn edit_large(
         &mut self,
         (hash, key): (u64, &[u8]),
@@ -148,7 +148,6 @@ impl VnodeWrite<'_> {
         Some(applied)
     }
 
-    #[inline(never)]
     fn change_with<'r>(
         &mut self,
         hash: u64,
@@ -246,7 +245,7 @@ impl VnodeWrite<'_> {
         self.reaccount(hash, &old, &new);
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn remove_changed(&mut self, changed: &ChangedKey<'_>, entry: &Entry, old: &BlockStats) {
         if self.unlink(changed.hash, changed.key).is_some() {
             self.reaccount(changed.hash, old, &BlockStats::NONE);
@@ -255,13 +254,13 @@ impl VnodeWrite<'_> {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn move_large(&mut self, changed: &ChangedKey<'_>, record: LoggableRecord<'_>) {
         let entry = self.take_entry(changed.hash, changed.key);
         self.log_and_store(changed.hash, changed.key, entry, changed.base, record);
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn move_small(
         &mut self,
         changed: &ChangedKey<'_>,
@@ -334,7 +333,6 @@ impl ChangedKey<'_> {
     ///
     /// A Join frame makes replay slower, so it is only used if it is shorter than a State frame.
     /// A short record of a large entry is taken to be, which saves measuring the entry.
-    #[inline(never)]
     fn log(
         &self,
         vnode: &mut VnodeState,
@@ -394,7 +392,7 @@ fn load_small(block: Option<&Block>, entry: &mut Entry, seed: HashSeed) -> Optio
     Some(bytes.len())
 }
 
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn load_unpacked(block: &Block, entry: &mut Entry, seed: HashSeed) -> Option<usize> {
     let len;
     (*entry, len) = match block.encoding() {
@@ -410,7 +408,7 @@ fn load_unpacked(block: &Block, entry: &mut Entry, seed: HashSeed) -> Option<usi
 }
 
 /// Replaces `state` by the full record of `entry`. Returns where the entry begins in it.
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn encode_state(state: &mut Vec<u8>, key: &[u8], entry: &Entry) -> usize {
     state.clear();
     encode_entry(state, key, entry);

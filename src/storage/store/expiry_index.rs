@@ -89,7 +89,6 @@ impl ExpiryIndex {
         }
     }
 
-    #[inline(never)]
     fn check_early_above(&mut self, len_max: usize, now: UnixMs) {
         let horizon = slice_key(now.0.saturating_add(IMMINENT_MS));
         if self.slices.range(horizon..).map(|(_, slice)| slice.len()).sum::<usize>() > len_max {

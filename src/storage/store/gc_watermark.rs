@@ -480,7 +480,6 @@ impl Store {
 
     /// How many [live keys](Store::live_in) of `database` have expired and wait for the watermark,
     /// as far as `budget` lookups show. It does not wait for a script that has the vnode.
-    #[inline(never)]
     pub fn expired_in(
         &self,
         vnode: VnodeId,

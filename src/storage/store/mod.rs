@@ -864,7 +864,6 @@ impl Store {
         Some(if database == Database::FIRST { live } else { 0 })
     }
 
-    #[inline(never)]
     fn live_under_lock(&self, vnode: VnodeId, database: Database) -> usize {
         self.state(vnode).live_in(database)
     }
@@ -965,7 +964,7 @@ impl<'a> VnodeLog<'a> {
     }
 
     /// Appends a frame with this payload.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(super) fn append_bytes(self, kind: FrameKind, payload: &[u8]) -> LogPosition {
         if let Some(staged) = self.staged
             && unlikely!(payload.len() >= prewrite::size_min())

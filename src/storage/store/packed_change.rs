@@ -27,7 +27,7 @@ thread_local! {
 
 impl VnodeWrite<'_> {
     /// Applies a replica's own write and appends its record. Returns `false` if nothing was done.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn apply_packed(
         &mut self,
         (hash, key): (u64, &[u8]),
@@ -55,7 +55,6 @@ impl VnodeWrite<'_> {
     }
 
     /// Merges a peer's write `dot`, which arrived as `bytes`. Returns `false` if nothing was done.
-    #[inline(never)]
     pub(super) fn merge_packed(
         &mut self,
         key: (u64, &[u8]),
@@ -125,7 +124,6 @@ impl VnodeWrite<'_> {
     }
 
     /// Stores a new key, whose State frame is at `position`.
-    #[inline(never)]
     fn create_packed(
         &mut self,
         (hash, key): (u64, &[u8]),
@@ -140,7 +138,6 @@ impl VnodeWrite<'_> {
     }
 
     /// Accounts for a write that has also created its key or concerns its expiry.
-    #[inline(never)]
     fn reaccount_packed(
         &mut self,
         (hash, key): (u64, &[u8]),
@@ -156,7 +153,6 @@ impl VnodeWrite<'_> {
     }
 }
 
-#[inline(never)]
 fn log_state(journal: VnodeLog<'_>, key: &[u8], entry: &[u8]) -> LogPosition {
     journal.append(FrameKind::State, |out| encode_entry_bytes(out, key, entry))
 }

@@ -60,8 +60,7 @@ const fn shard_hash(hash: u64) -> u64 {
     hash & 0xFFFF_FFFF | hash >> 48 << 56
 }
 
-/// One copy for reads and writes, because most commands do both.
-#[inline(never)]
+#[inline(never)] // One copy for several hot callers.
 fn find_bucket<V>(
     shard: &RawTable<(Block, V)>,
     hash: u64,

@@ -39,7 +39,7 @@ const REWRITE_SIZE_MAX: usize = 1 << 10;
 impl VnodeWrite<'_> {
     /// Changes the TTL of a short plain string. `false` if nothing was done and the change needs an
     /// entry.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn expire_plain(
         &mut self,
         hash: u64,
@@ -65,7 +65,6 @@ impl VnodeWrite<'_> {
 
     /// Adds `by` to a plain string or a missing key, and returns the sum. `None` if nothing was
     /// done and the increment needs an entry.
-    #[inline(never)]
     pub(super) fn increment_plain(
         &mut self,
         hash: u64,

@@ -384,7 +384,7 @@ impl Store {
         self.sweep.has_budget() && self.has_exceeded_spill_limit()
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn has_exceeded_spill_limit(&self) -> bool {
         let limit = self.spill_limit();
         limit != 0 && (self.used() > limit || self.spilled_count() > 0)

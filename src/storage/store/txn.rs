@@ -92,7 +92,7 @@ impl StagedFrames {
         self.frames.borrow().len() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(super) fn append(
         &self,
         vnode: VnodeId,
@@ -132,7 +132,7 @@ impl<'a> LockedVnode<'a> {
         LockedVnode { vnode, table, now: store.clamp_now(now), state: None }
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     fn state(&mut self, store: &'a Store) -> &mut VnodeState {
         self.state.get_or_insert_with(|| store.state(self.vnode))
     }

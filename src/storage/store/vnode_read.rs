@@ -160,7 +160,7 @@ impl<'a> VnodeRead<'a> {
         }
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn view_of_unpacked(&self, block: &'a Block) -> Option<KeyView<'a>> {
         let memory = memory_of(block);
         let cold = |raw_len: u32| ViewValue::Cold {
@@ -412,7 +412,6 @@ fn expiry_of(encoding: &Encoding<'_>) -> Option<UnixMs> {
 }
 
 /// When the first field of a block's hash expires; for a cold block, up to a second earlier.
-#[inline(never)]
 fn field_expiry_of(block: &Block) -> Option<UnixMs> {
     match block.encoding() {
         Encoding::Entry(bytes) => decoded(bytes).first_field_expiry(),

@@ -128,7 +128,7 @@ impl LocalWrite<'_> {
         Ok(if is_logged_whole { RecordCoverage::Insufficient } else { RecordCoverage::Delta })
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn apply_general(
         &self,
         entry: &mut Entry,
@@ -280,7 +280,6 @@ impl VnodeWrite<'_> {
         unlikely!(self.vnode.has_cold()) && self.needs_cold_value(key, change)
     }
 
-    #[inline(never)]
     fn needs_cold_value(&self, key: &[u8], change: &Mutation<'_>) -> bool {
         let Some(block) = self.find(self.seed().hash_key(key), key) else { return false };
         match block.encoding() {
@@ -377,7 +376,7 @@ impl VnodeWrite<'_> {
         Ok(dot)
     }
 
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn visit(&self, block: &Block, hash: u64) {
         block.visit();
         if self.record_access(hash) {
@@ -418,7 +417,6 @@ impl VnodeWrite<'_> {
     }
 
     /// The same for a value in its stored form.
-    #[inline(never)]
     pub(super) fn put_packed(
         &mut self,
         hash: u64,
@@ -468,7 +466,7 @@ impl VnodeWrite<'_> {
         true
     }
 
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn apply_to_entry(
         &mut self,
         role: LocalRole,
@@ -593,7 +591,6 @@ impl VnodeWrite<'_> {
         }
     }
 
-    #[inline(never)]
     fn insert_plain(
         &mut self,
         hash: u64,
@@ -683,7 +680,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Removes a key instead of storing its `tombstone`. Only for an only replica.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn delete_without_tombstone(
         &mut self,
         hash: u64,
@@ -743,7 +740,7 @@ impl VnodeWrite<'_> {
         Some(block)
     }
 
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(super) fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats) {
         self.vnode.reaccount(hash, old, new, self.now);
         if old.size != new.size {
@@ -815,7 +812,6 @@ fn log_plain(
 
 /// Replaces a block with another plain string of the same key, in place if it fits, and returns its
 /// statistics.
-#[inline(never)]
 fn replace(
     block: &mut Block,
     seed: HashSeed,

@@ -46,7 +46,7 @@ impl Collection {
     }
 
     /// Puts the elements of a list in order.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn finish_appending(&mut self) {
         if !self.kind.is_ordered_by_name() || self.len() < 2 {
             return;

@@ -45,7 +45,6 @@ fn resize_range(bytes: &mut Vec<u8>, replaced: Range<usize>, len: usize) {
 }
 
 /// Replaces a byte range with these pieces.
-#[inline(never)]
 pub(super) fn splice(bytes: &mut Vec<u8>, replaced: Range<usize>, pieces: &[&[u8]]) {
     let len = pieces.iter().fold(0, |len, piece| piece.len().saturating_add(len));
     let new_len = bytes.len() + len - replaced.len();

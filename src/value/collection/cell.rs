@@ -23,9 +23,9 @@ pub(crate) fn register_of(cell: &Cell<'_>) -> Register {
     }
 }
 
-/// Reads the register of a cell. Not inlined, because most cells have a single value.
+/// Reads the register of a cell.
 #[cold]
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn with_register<T>(cell: &Cell<'_>, read: impl FnOnce(&Register) -> T) -> T {
     read(&register_of(cell))
 }

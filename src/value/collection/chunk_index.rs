@@ -47,7 +47,6 @@ impl<'a> ChunkIndex<'a> {
         self.table.find(table_hash(hash), |(held, ..)| *held == name).map(|one| (one.1, one.2))
     }
 
-    #[inline(never)]
     fn advance(&mut self, hash: u64) {
         let Collection { chunks, seed, kind, .. } = self.collection;
         let (leaves, upper) = chunks.runs_around(hash);

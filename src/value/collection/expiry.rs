@@ -138,7 +138,6 @@ impl Collection {
     }
 
     /// Recomputes the next expiry, after the element that had it was removed.
-    #[inline(never)]
     pub(super) fn refresh_next_expiry(&mut self) {
         let next = match &self.expiry_index {
             _ if self.expiring == 0 => None,

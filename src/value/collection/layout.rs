@@ -27,7 +27,6 @@ pub(super) const LEAF_SIZE_MIN: usize = 96;
 impl Collection {
     /// Splits a leaf that has grown too large, or merges one that has become too small with the
     /// next.
-    #[inline(never)]
     pub(super) fn rebalance(&mut self, position: ChunkPosition, changed_at: usize) {
         let leaf = self.chunks.run(position);
         let is_only = self.only_leaf().is_some();

@@ -235,7 +235,7 @@ pub(crate) fn varint(bytes: &[u8], at: &mut usize) -> u64 {
 }
 
 /// A varint of several bytes, and its end.
-#[inline(never)]
+#[inline(never)] // One copy for several hot callers.
 fn long_varint(bytes: &[u8], mut at: usize) -> (u64, usize) {
     let (mut value, mut shift) = (0, 0);
     loop {
@@ -273,7 +273,7 @@ pub(crate) struct LeafView<'a> {
 
 impl<'a> LeafView<'a> {
     /// The element at an offset.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(crate) fn item(&self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
         self.item_inlined(context, at)
     }
@@ -357,7 +357,7 @@ impl<'a> LeafView<'a> {
     }
 
     /// The offset of the element that is `count` after the one at `at`.
-    #[inline(never)]
+    #[inline(never)] // One copy for several hot callers.
     pub(crate) fn skip(&self, kind: ValueKind, mut at: usize, count: usize) -> usize {
         if !kind.is_ordered_by_name() {
             return (0..count).fold(at, |at, _| self.next_offset(kind, at));
@@ -558,7 +558,7 @@ impl Leaf {
     }
 
     /// The same for a name that is probably at or beyond an end.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn find_near_ends(
         &self,
         context: LeafContext<'_>,
@@ -706,7 +706,6 @@ impl Leaf {
     }
 
     /// Adds a list element at an end, if the leaf has the capacity and stays within `size_max`.
-    #[inline(never)]
     pub(super) fn push_in_place(
         &mut self,
         actors: &[Actor],

@@ -249,7 +249,7 @@ impl Collection {
     }
 
     /// The same for a name at or beyond an end of a list, where most writes are.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn find_at_list_end(&self, name: &[u8]) -> Option<(ChunkPosition, Result<usize, usize>)> {
         let (context, first, last) = (self.leaf_context(), self.chunks.first(), self.chunks.last());
         if self.is_empty() {
@@ -504,7 +504,6 @@ impl Collection {
         }
     }
 
-    #[inline(never)]
     fn compute_digest(&self, hasher: TermHasher) -> Digest {
         let mut sum = Digest::NONE;
         self.for_each_cell(|name, cell| sum = sum.plus(digest_of(hasher, self.kind, name, cell)));
@@ -571,7 +570,6 @@ impl Collection {
 
     /// The origin for all leaves together: that of the first element, so that decoding and
     /// re-encoding gives the same bytes.
-    #[inline(never)]
     fn common_origin(&self) -> LeafOrigin {
         match self.items().next() {
             Some(first) => empty_leaf_for(&first).origin(),
@@ -581,7 +579,7 @@ impl Collection {
 
     /// Encodes all leaves as one. The result may be large, so instead of buffering it this makes
     /// two passes: the first computes the length prefix.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn encode_leaves(&self, origin: LeafOrigin, out: &mut impl WireWrite) {
         let mut size = ByteCounter::default();
         self.for_each_leaf(|leaf| leaf.encode_all_rebased(self.kind, origin, &mut size));

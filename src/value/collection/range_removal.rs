@@ -104,7 +104,6 @@ impl Collection {
 
     /// Removes the elements in an index range of a list or sorted set, and visits each in any
     /// order.
-    #[inline(never)]
     pub(crate) fn remove_ranked(
         &mut self,
         indexes: Range<usize>,

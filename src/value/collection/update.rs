@@ -49,7 +49,6 @@ impl Collection {
     }
 
     /// Replaces or removes the named element, and appends the dots that it had to `replaced`.
-    #[inline(never)]
     pub(crate) fn replace(&mut self, name: &[u8], new: &CellUpdate<'_>, replaced: &mut Vec<Dot>) {
         let (place, cell) = self.locate(name);
         if let Some(cell) = &cell {
@@ -58,7 +57,6 @@ impl Collection {
         self.store(name, &place, new);
     }
 
-    #[inline(never)]
     fn locate(&self, name: &[u8]) -> (ElementPlace, Option<Cell<'_>>) {
         match self.find(name) {
             (position, Err(at)) => (ElementPlace::vacant(position, at), None),
@@ -78,7 +76,6 @@ impl Collection {
     }
 
     /// Applies an update at the place of `name`.
-    #[inline(never)]
     fn store(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) {
         let ElementPlace { position, start, end, .. } = *place;
         match new {
@@ -173,7 +170,6 @@ impl Collection {
     }
 
     /// Pushes an element at the front or back of a list or a stream.
-    #[inline(never)]
     pub(crate) fn push(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
         let is_indexed = self.kind == ValueKind::Stream && OwnerIndex::covers(name);
         match PlainItem::of(name, new).filter(|_| !is_indexed) {
@@ -183,7 +179,6 @@ impl Collection {
     }
 
     /// Pushes elements one after the other, and accounts once for each leaf.
-    #[inline(never)]
     pub(crate) fn push_plain(&mut self, first: bool, mut items: &[PlainItem<'_>]) {
         while let Some(next) = items.first() {
             let mut count = self.fill_end_leaf(first, items);
@@ -223,7 +218,6 @@ impl Collection {
         count
     }
 
-    #[inline(never)]
     fn push_cell(&mut self, first: bool, name: &[u8], new: &CellUpdate<'_>) {
         let mut position = if first { self.chunks.first() } else { self.chunks.last() };
         let mut size = self.chunks.run(position).bytes.len();
@@ -272,7 +266,6 @@ impl Collection {
     }
 
     /// Writes an element at its place, or removes it.
-    #[inline(never)]
     fn put(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) {
         let has_indexes =
             self.score_index.is_some() || self.owner_index.is_some() && OwnerIndex::covers(name);
@@ -288,7 +281,6 @@ impl Collection {
     }
 
     /// Changes the leaf and the digest. Returns whether the leaf's size is still right.
-    #[inline(never)]
     fn write(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) -> bool {
         let (ElementPlace { position, start, end, digest }, kind) = (*place, self.kind);
         self.index_actor(new);
@@ -331,7 +323,7 @@ impl Collection {
     }
 
     /// The same, with the indexes of scores, owners and expiry times.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn write_indexed(&mut self, name: &[u8], place: &ElementPlace, new: &CellUpdate<'_>) -> bool {
         let context = LeafContext { kind: self.kind, actors: &self.actors };
         let old = (place.start < place.end)
@@ -374,7 +366,7 @@ impl Collection {
     }
 
     /// The cached offsets of the last leaf stay valid only if its last element is removed.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn update_tail_offsets(&mut self, position: ChunkPosition, start: usize, new: &CellUpdate<'_>) {
         let takes_last = matches!(new, CellUpdate::Remove)
             && position == self.chunks.last()

@@ -29,7 +29,6 @@ impl<'a> LeafView<'a> {
     }
 
     /// Scans from an offset to the end. `None` if the visitor has ended the scan.
-    #[inline(never)]
     pub(crate) fn scan_values(
         &self,
         context: LeafContext<'_>,
@@ -44,7 +43,6 @@ impl<'a> LeafView<'a> {
     }
 
     /// The same for the first `count` elements, last to first.
-    #[inline(never)]
     pub(crate) fn scan_values_back(
         &self,
         context: LeafContext<'_>,
@@ -60,7 +58,7 @@ impl<'a> LeafView<'a> {
 
 impl Collection {
     /// The value at an index.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(crate) fn value_at(&self, index: usize) -> Option<Cow<'_, [u8]>> {
         let (position, within) = self.chunks.locate(index)?;
         let leaf = self.chunks.run(position).view();

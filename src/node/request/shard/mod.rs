@@ -77,7 +77,6 @@ fn slot_shard(key: &[u8]) -> Option<Shard> {
 
 impl Router {
     /// Runs a command whose keys are in several slots, or rejects it.
-    #[inline(never)]
     pub(super) fn execute_across_slots(
         &self,
         batch: &mut Batch,
@@ -103,7 +102,6 @@ impl Router {
     }
 
     /// Runs a request whose keys are in several groups of one keyspace, or rejects it.
-    #[inline(never)]
     pub(super) fn execute_across_groups(
         &self,
         batch: &mut Batch,

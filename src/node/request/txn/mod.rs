@@ -256,7 +256,7 @@ impl LocalExecutor {
     }
 
     /// Samples the clocks again after long work, so that the replicas' deadline starts now.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     pub(super) fn refresh_clocks(&self, batch: &mut Batch) {
         if self.scope.is_none() {
             batch.now = batch.now.max(crate::common::clock::now());
@@ -351,7 +351,6 @@ impl Router {
 impl LocalTxn<'_> {
     /// Runs it with all its keys locked, and leaves its records in `batch.records`. `Err` lists the
     /// cold keys that it needs; nothing was changed or written.
-    #[inline(never)]
     pub(super) fn run(
         &self,
         executor: &LocalExecutor,
@@ -466,7 +465,7 @@ impl LocalTxn<'_> {
 
     /// With `may_load`, the values are loaded here. Outside the locks, making room for one of them
     /// could spill another every time.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn require_hot(&self, txn: &mut TxnGuard<'_>, may_load: bool) -> Result<(), ColdKeys> {
         let is_cold = |one: &&LocatedKey<'_>| {
             txn.read_vnode(one.vnode).is_some_and(|keys| keys.tier(one.key) == Tier::Cold)
@@ -557,7 +556,7 @@ fn watch_digest(
     }
 }
 
-#[inline(never)]
+#[inline(never)] // Common requests skip it.
 fn write_watch_digests(
     txn: &mut TxnGuard<'_>,
     request: &Request<'_>,
@@ -595,13 +594,12 @@ impl TxnExecutor<'_, '_> {
         commands.iter().for_each(|command| self.run_step(command, false, out));
     }
 
-    #[inline(never)]
     fn is_unchanged(&mut self, key: &[u8], before: Digest) -> bool {
         watch_digest(self.txn, key, |keys| keys.absence_ticket(key)) == Some(before)
     }
 
     /// Runs an encoded transaction, or one command.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn run_request(&mut self, request: &Request<'_>, out: &mut Reply) {
         self.may_be_long = !request.can_block();
         let is_alone = match request.spec.run {
@@ -638,7 +636,6 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs and times a command. `is_alone`: it stands for one command outside a transaction.
-    #[inline(never)]
     fn run_step(&mut self, command: &ResolvedCommand<'_>, is_alone: bool, out: &mut Reply) {
         let ResolvedCommand { spec, args, .. } = *command;
         let begun = is_timed(spec, args, self.slowlog_threshold).then(Instant::now);
@@ -732,7 +729,6 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs one command and writes its reply.
-    #[inline(never)]
     pub(super) fn run(&mut self, command: &ResolvedCommand<'_>, out: &mut Reply) {
         let ResolvedCommand { spec, args, slot } = *command;
         // A script can write without end. A transaction that has begun runs whole, as in Redis.
@@ -758,7 +754,7 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// The same for a command whose keys may be in several vnodes, or not yet locked or loaded.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     fn run_on_any_keys(&mut self, spec: &'static Spec, args: &[&[u8]], out: &mut Reply) {
         if self.owns_ring
             && self.ring.is_none()

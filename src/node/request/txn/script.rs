@@ -303,7 +303,7 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs the script of a local client.
-    #[inline(never)]
+    #[inline(never)] // Keeps its hot caller short.
     pub(super) fn eval_source(
         &mut self,
         what: AtomicCommand,
@@ -423,7 +423,7 @@ impl ScriptHost<'_, '_, '_> {
     }
 
     /// Runs a command whose keys may need other names, or locks.
-    #[inline(never)]
+    #[inline(never)] // Common requests skip it.
     fn run_any(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> CallOutcome {
         match spec.run {
             ExecKind::Slot(_) | ExecKind::PerKey { .. } => {
