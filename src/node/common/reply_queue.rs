@@ -111,9 +111,16 @@ pub struct ReplyQueue {
     /// Whether the connection has a subscription, and whether it has ended.
     is_subscriber: AtomicBool,
     is_closed: AtomicBool,
+    /// For a task's internal request, the connection that the task works for.
+    pub(crate) caller: Option<Arc<ReplyQueue>>,
 }
 
 impl ReplyQueue {
+    /// The queue of a request that a task sends for `caller`.
+    pub(crate) fn on_behalf_of(caller: Option<Arc<ReplyQueue>>) -> Arc<ReplyQueue> {
+        Arc::new(ReplyQueue { caller, ..ReplyQueue::default() })
+    }
+
     /// Reserves the next position, to be filled by [`ReplyQueue::fill`].
     pub fn reserve(&self) -> u64 {
         let mut ring = self.ring.lock();

@@ -99,7 +99,8 @@ impl Tracker {
 
     /// Whether NOLOOP hides the changes that `origin` makes.
     fn is_muted_for(&self, options: &TrackerOptions, origin: Option<&Arc<ReplyQueue>>) -> bool {
-        options.is_noloop && origin.is_some_and(|origin| Arc::ptr_eq(origin, &self.client))
+        options.is_noloop
+            && origin.is_some_and(|origin| connection_id(origin) == connection_id(&self.client))
     }
 
     /// For each prefix that matches any of the sorted `keys`, the distinct names to invalidate.
@@ -144,7 +145,7 @@ pub(super) struct TrackingTable {
 
 /// Identifies a connection for as long as its tracker holds it.
 fn connection_id(replies: &Arc<ReplyQueue>) -> usize {
-    Arc::as_ptr(replies).addr()
+    Arc::as_ptr(replies.caller.as_ref().unwrap_or(replies)).addr()
 }
 
 /// Tracking statistics.
@@ -355,12 +356,16 @@ impl PubSub {
             return;
         }
         let name = name_of(key);
-        let trackers = self.tracking.keys.lock().remove(key).unwrap_or_default();
-        for tracker in trackers {
-            if !tracker.is_muted_for(&tracker.options.read(), origin) {
-                self.invalidate(&tracker, Some(&[name]));
-            }
+        let mut keys = self.tracking.keys.lock();
+        let (muted, trackers): (TrackerList, TrackerList) =
+            (keys.remove(key).into_iter().flatten())
+                .partition(|tracker| tracker.is_muted_for(&tracker.options.read(), origin));
+        // The writer is told nothing, and a later read of its pipeline may be tracked already.
+        if !muted.is_empty() {
+            keys.insert(key.into(), muted);
         }
+        drop(keys);
+        trackers.iter().for_each(|tracker| self.invalidate(tracker, Some(&[name])));
         if self.tracking.has_broadcast.load(Ordering::Relaxed) {
             batch
                 .events

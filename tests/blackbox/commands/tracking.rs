@@ -195,8 +195,8 @@ fn keys_that_change_together_share_one_broadcast_for_each_prefix() {
 
 #[test]
 fn noloop_hides_own_command_that_is_split_by_key() {
-    for (r, level) in [(1, "eventual"), (2, "quorum")] {
-        let args = format!("--level {level} --vnodes 32 --layout spread");
+    for (r, level) in [(1, "eventual"), (2, "quorum"), (2, "linear")] {
+        let args = format!("--level {level} --vnodes 32");
         let cluster = Cluster::with(Options::new(3, 3, r, 2).args(&args));
         cluster.await_settled();
         let mut tracker = resp3_client(&cluster, 1);
@@ -205,6 +205,29 @@ fn noloop_hides_own_command_that_is_split_by_key() {
         assert_eq!(run(&mut tracker, "DEL a b c d e f g h"), Value::Integer(8), "{level}");
         run(&mut cluster.client(2), "SET other 1");
         assert_eq!(tracker.receive().unwrap(), invalidation("other"), "{level}");
+    }
+}
+
+#[test]
+fn noloop_client_that_reads_behind_its_own_write_is_told_of_the_next() {
+    for (r, level) in [(1, "eventual"), (2, "linear")] {
+        let args = format!("--level {level} --vnodes 32");
+        let cluster = Cluster::with(Options::new(3, 3, r, 2).args(&args));
+        cluster.await_settled();
+        let script = "EVAL redis.call('set',KEYS[1],1)return(redis.call('get',KEYS[1])) 2 a";
+        let script = format!("{script} {}", if level == "linear" { "b" } else { "a" });
+        for node in 1..=3 {
+            for commands in ["SET a 1;GET a", "MULTI;SET a 1;GET a;EXEC", &script] {
+                let mut tracker = resp3_client(&cluster, node);
+                run(&mut tracker, "CLIENT TRACKING ON NOLOOP");
+                tracker
+                    .pipeline(commands.split(';').map(|it| Vec::from_iter(it.split(' '))))
+                    .unwrap();
+                run(&mut cluster.client(2), "SET a 2");
+                let push = tracker.receive().ok();
+                assert_eq!(push, Some(invalidation("a")), "{level}, n{node}: {commands}");
+            }
+        }
     }
 }
 

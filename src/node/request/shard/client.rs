@@ -8,8 +8,10 @@ use crate::common::Request;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::reply_queue::{MessageBarriers, ReplyBytes, ReplyQueue};
 use crate::common::scatter_gather::bulk;
+use crate::pubsub::monitor::RequestOrigin;
 use crate::request::forward::request_of;
 use crate::request::inflight::error_reply;
+use crate::request::slowlog::with_caller;
 use crate::request::{Executor, run_detached};
 use kvorum_base::events::EventClass;
 use kvorum_base::hash::Digest;
@@ -57,6 +59,8 @@ pub(super) struct ShardClient {
     batch: Batch,
     /// A request with the options of the client's connection.
     pub(super) options: Request<'static>,
+    /// That connection, for client tracking.
+    pub(super) caller: Option<Arc<ReplyQueue>>,
     /// Those behind the messages that its requests have published.
     pub(super) barriers: MessageBarriers,
 }
@@ -84,12 +88,15 @@ impl ShardClient {
             Some(request) => Request { args: &[], slot: None, ..*request },
             None => request_of(&specs::PART, &[], ForwardOptions::default()),
         };
-        ShardClient { batch: node.batch(), node, options, barriers: Vec::new() }
+        ShardClient { batch: node.batch(), node, options, caller: None, barriers: Vec::new() }
     }
 
     /// Another sender with the same options, for a task of its own.
     pub(super) fn fork(&self) -> ShardClient {
-        ShardClient::new(self.node.clone(), Some(&self.options))
+        ShardClient {
+            caller: self.caller.clone(),
+            ..ShardClient::new(self.node.clone(), Some(&self.options))
+        }
     }
 
     pub(super) const fn protocol(&self) -> Protocol {
@@ -107,16 +114,19 @@ impl ShardClient {
         &mut self,
         commands: impl Iterator<Item = &'c ShardCommand>,
     ) -> Vec<Arc<ReplyQueue>> {
-        let ShardClient { node, batch, options, .. } = self;
+        let ShardClient { node, batch, options, caller, .. } = self;
         node.begin(batch);
+        let origin = caller.clone().map(RequestOrigin::Part);
         let mut queues = Vec::new();
         for command in commands {
-            let (args, replies) = (command.args(), Arc::<ReplyQueue>::default());
+            let (args, replies) = (command.args(), ReplyQueue::on_behalf_of(caller.clone()));
             let request = Request { spec: command.spec, args: &args, ..*options };
             let reply_to =
                 ReplyTo::Session { position: replies.reserve(), replies: replies.clone() };
             run_detached(batch, options.protocol, reply_to, |batch, out, take| {
-                node.router.execute(batch, &request, out, take)
+                with_caller(batch, origin.as_ref(), |batch| {
+                    node.router.execute(batch, &request, out, take)
+                })
             });
             queues.push(replies);
         }

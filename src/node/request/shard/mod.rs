@@ -188,6 +188,7 @@ impl Router {
         }
         node.metrics.cross_shard_requests.bump();
         let (reply_to, mut client) = (reply_to(), ShardClient::new(node, Some(request)));
+        client.caller = reply_to.client();
         let blocked = blocked.zip(reply_to.client());
         blocked.iter().for_each(|(_, session)| _ = session.block_at(BlockedAt::Task));
         let is_exec = matches!(request.spec.run, ExecKind::Atomic(_));
