@@ -69,6 +69,8 @@ fn client_args<'a>(spec: &Spec, args: &'a [&'a [u8]]) -> Option<SlowlogArgs<'a>>
             let begin = args.len() - step.len();
             Some(args[begin..].iter().map(|arg| name_of(arg)).collect())
         }
+        // The target's stored key was appended.
+        _ if spec.name == "move" => Some(args.iter().take(3).map(|arg| name_of(arg)).collect()),
         _ => Some(args.iter().map(|arg| name_of(arg)).collect()),
     }
 }
