@@ -75,7 +75,9 @@ impl LocalExecutor {
             return Ok(());
         }
         let cold = self.engine.cold_among(self.engine.keys_with_vnodes(request, vnode), batch.now);
-        if cold.is_empty() { Ok(()) } else { Err(cold) }
+        // The transaction finds out itself whether they fit in memory together.
+        let is_left_to_txn = cold.len() > 1 && matches!(request.spec.run, ExecKind::Atomic(_));
+        if cold.is_empty() || is_left_to_txn { Ok(()) } else { Err(cold) }
     }
 
     /// Runs a command under the vnode's lock and leaves its records in `batch.records`. `Err` lists

@@ -57,6 +57,7 @@ pub mod gc_watermark;
 pub mod key_counts;
 pub(crate) mod largest_keys;
 mod lazy_free;
+pub mod loaded_values;
 pub mod lock_wait;
 pub mod merge;
 pub(crate) mod merkle_scan;

@@ -35,7 +35,7 @@ use super::footprint::Footprint;
 use super::vnode_read::VnodeRead;
 use super::vnode_read::{fits_frame, record_of};
 use super::vnode_write::VnodeWrite;
-use super::{Store, VnodeLog};
+use super::{Store, VnodeLog, VnodeState};
 
 /// Buckets visited per lock acquisition: some tens of microseconds of CPU.
 const BUCKETS_PER_LOCK: usize = 64;
@@ -472,12 +472,42 @@ fn decide_spill(block: &mut Block, size: Footprint, journal: VnodeLog<'_>) -> Sp
     }
 }
 
+/// Spills a block whose value is in the log at `position`.
+fn replace_with_stub(
+    block: &mut Block,
+    position: LogPosition,
+    vnode: &mut VnodeState,
+    store: &Store,
+) {
+    let (seed, stub) = (store.seed(), build_stub(store.seed(), block, position));
+    if let Encoding::Large(entry) = block.encoding() {
+        let old = BlockStats::of_large(Digest::NONE, block.key(), entry, block.overhead()).stored;
+        vnode.resize_stored(old, BlockStats::of(seed, seed.hash_key(block.key()), &stub).stored);
+    }
+    *block = stub;
+    vnode.record_tier_change(true);
+    store.sweep.spilled.fetch_add(1, Ordering::Relaxed);
+}
+
 impl VnodeWrite<'_> {
+    /// Spills a key that was loaded from `position` under this lock, unless it has changed since.
+    pub(super) fn spill_again(&mut self, key: &[u8], position: LogPosition) {
+        let hash = self.seed().hash_key(key);
+        let is_unchanged = |block: &&mut Block| {
+            !block.is_cold() && block.position() == Some(position) && block.has_no_deltas()
+        };
+        let Some(block) = self.table.find_to_move(hash, key).filter(is_unchanged) else { return };
+        let before = block.footprint();
+        replace_with_stub(block, position, &mut self.vnode, self.store);
+        let after = block.footprint();
+        self.resize_blocks(before, after);
+    }
+
     /// Advances the hand by `bucket_budget` buckets, or fewer if there is nothing to do. No bucket
     /// is visited twice in one call of [`Store::spill_if_needed`], which has already `passed` that
     /// many here: a value that was just loaded must stay until its command has accessed it.
     fn sweep(&mut self, bucket_budget: usize, passed: usize, appends: bool) -> SweepResult {
-        let (seed, journal, store) = (self.seed(), self.journal, self.store);
+        let (journal, store) = (self.journal, self.store);
         let buckets = self.table.buckets();
         let bucket_budget = bucket_budget.min(buckets.saturating_sub(passed));
         let (mut scanned, mut appended, mut paged, mut found) = (0, 0, 0, 0);
@@ -529,21 +559,7 @@ impl VnodeWrite<'_> {
                     found += before.bytes;
                 }
                 SpillDecision::Spill(position) => {
-                    let stub = build_stub(seed, block, position);
-                    if let Encoding::Large(entry) = block.encoding() {
-                        let hash = seed.hash_key(block.key());
-                        let old = BlockStats::of_large(
-                            Digest::NONE,
-                            block.key(),
-                            entry,
-                            block.overhead(),
-                        )
-                        .stored;
-                        self.vnode.resize_stored(old, BlockStats::of(seed, hash, &stub).stored);
-                    }
-                    *block = stub;
-                    self.vnode.record_tier_change(true);
-                    store.sweep.spilled.fetch_add(1, Ordering::Relaxed);
+                    replace_with_stub(block, position, &mut self.vnode, store);
                     found += before.bytes;
                 }
             }

@@ -166,3 +166,23 @@ fn commands_on_a_large_string_make_few_copies_of_it() {
     assert_eq!(cluster.client(1).run("EXISTS a b").expect("an answer"), Value::Integer(0));
     assert!(cluster.client(1).run("GET c").expect("an answer") == Value::bulk(&value));
 }
+
+#[test]
+fn transaction_holds_few_of_the_cold_values_that_it_reads() {
+    const KEYS: usize = 900;
+    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 8mb"));
+    let (mut client, value) = (cluster.client(1), noise(1, 100_000));
+    let mut commands = vec!["MULTI".to_owned(), "APPEND 0 x".to_owned()];
+    for key in (0..KEYS).map(|nth| nth.to_string()) {
+        assert_eq!(client.call(&[b"SET", key.as_bytes(), &value]).expect("an answer"), Value::ok());
+        commands.push(format!("GETRANGE {key} 0 1"));
+    }
+    commands.extend(["GETRANGE 1 0 1", "GETRANGE 0 -1 -1", "EXEC"].map(str::to_owned));
+    let before = cluster.reset_peak_rss(1);
+    let replies = client.pipeline(commands.iter().map(|it| Vec::from_iter(it.split(' '))));
+    let mut expected = vec![Value::bulk(&value[..2]); KEYS + 3];
+    (expected[0], expected[KEYS + 2]) = (Value::Integer(100_001), Value::bulk("x"));
+    assert!(replies.expect("answers").pop() == Some(Value::Array(expected)));
+    let growth = cluster.peak_rss_bytes(1).saturating_sub(before);
+    assert!(growth < 40 << 20, "{growth} bytes");
+}

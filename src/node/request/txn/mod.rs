@@ -18,6 +18,7 @@ pub(super) mod part;
 pub(super) mod publish;
 pub mod script;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use script::ScriptArgs;
@@ -32,7 +33,7 @@ use crate::common::{
     ColdKeys, LocatedKey, Request, RequestOutcome, ResolvedCommand, VnodeRequest, keys_of,
     locked_out, reply_error,
 };
-use crate::engine::WriteError;
+use crate::engine::{Engine, WriteError};
 use crate::request::local::LocalExecutor;
 use kvorum_base::events::EventClass;
 use kvorum_base::hash::Digest;
@@ -59,7 +60,7 @@ use kvorum_runtime::task::block_in_place;
 use kvorum_runtime::time::Instant;
 use kvorum_script::source::ScriptSource;
 use kvorum_storage::log::CommitPoint;
-use kvorum_storage::store::cold_read::Tier;
+use kvorum_storage::store::loaded_values::LoadedValues;
 use kvorum_storage::store::no_touch::TouchGuard;
 use kvorum_storage::store::txn::TxnGuard;
 use kvorum_storage::store::vnode_write::VnodeWrite;
@@ -95,6 +96,7 @@ pub(super) struct TxnExecutor<'r, 'u> {
     pub(super) owns_ring: bool,
     /// The quorum with which it was admitted.
     quorum: Quorum,
+    loaded: LoadedValues,
     /// Why a script could not write or add data at its start; spilling now would take locks of its own.
     pub(super) capacity_error: Option<WriteError>,
     pub(super) txn: &'r mut TxnGuard<'u>,
@@ -402,7 +404,7 @@ impl LocalTxn<'_> {
                 return write_watch_digests(txn, request, &mut batch.random, out);
             }
             if unlikely!(txn.has_cold()) {
-                self.require_hot(txn, batch.loads_under_locks)?;
+                self.require_hot(engine, txn, batch.loads_under_locks)?;
             }
             if owns_ring {
                 txn.allow_any_key();
@@ -412,6 +414,7 @@ impl LocalTxn<'_> {
                 ring,
                 owns_ring,
                 quorum,
+                loaded: LoadedValues::default(),
                 capacity_error,
                 txn,
                 write: executor.write_context(vnodes, &mut batch.records, &mut batch.events),
@@ -464,17 +467,24 @@ impl LocalTxn<'_> {
     }
 
     /// With `may_load`, the values are loaded here. Outside the locks, making room for one of them
-    /// could spill another every time.
+    /// could spill another every time. If they do not fit together, each command loads what it needs.
     #[inline(never)] // Common requests skip it.
-    fn require_hot(&self, txn: &mut TxnGuard<'_>, may_load: bool) -> Result<(), ColdKeys> {
-        let is_cold = |one: &&LocatedKey<'_>| {
-            txn.read_vnode(one.vnode).is_some_and(|keys| keys.tier(one.key) == Tier::Cold)
-        };
-        let cold: ColdKeys = self.keys.iter().filter(is_cold).map(|one| one.key.to_vec()).collect();
+    fn require_hot(
+        &self,
+        engine: &Engine,
+        txn: &mut TxnGuard<'_>,
+        may_load: bool,
+    ) -> Result<(), ColdKeys> {
+        let (mut cold, mut size) = (BTreeSet::new(), 0);
+        for one in self.keys {
+            let cold_size = txn.read_vnode(one.vnode).and_then(|keys| keys.cold_size(one.key));
+            size += cold_size.filter(|_| cold.insert(one.key)).unwrap_or(0);
+        }
         let can_run = cold.is_empty()
+            || cold.len() > 1 && size > engine.script_memory_limit(SIZE_MAX)
             || loads_on_demand(self.request)
             || may_load && block_in_place(|| cold.iter().all(|key| txn.load(key).is_ok()));
-        if can_run { Ok(()) } else { Err(cold) }
+        if can_run { Ok(()) } else { Err(cold.into_iter().map(<[u8]>::to_vec).collect()) }
     }
 }
 
@@ -814,6 +824,7 @@ impl TxnExecutor<'_, '_> {
         let (random, mark) = (self.random.u64(..), out.bytes.len());
         let records_misses =
             self.write.events.classes.contains(EventClass::Miss) && !spec.flags.has(Flag::Write);
+        let mut has_loaded = false;
         loop {
             let counted = CountingViews::new(&*self.txn, HitStats::default(), records_misses);
             let mut call = Invocation::new(spec, args, self.now, random);
@@ -846,7 +857,14 @@ impl TxnExecutor<'_, '_> {
                 return self.apply(&call.mutations, mark, out);
             }
             out.bytes.truncate(mark);
-            if let Err(why) = cold.iter().try_for_each(|key| self.txn.load(key)) {
+            // Only once, since this command may need any number of values together.
+            if !std::mem::replace(&mut has_loaded, true) {
+                self.loaded
+                    .spill_above(self.txn, self.executor.engine.script_memory_limit(SIZE_MAX));
+            }
+            self.may_be_long = true;
+            let load = |key: &Vec<u8>| self.loaded.load(self.txn, key);
+            if let Err(why) = cold.iter().try_for_each(load) {
                 return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
             }
         }

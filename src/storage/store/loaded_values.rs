@@ -1,0 +1,42 @@
+//! Bounds the cold values that a transaction has loaded. No sweep can run under its locks.
+
+use std::io;
+
+use crate::log::position::LogPosition;
+
+use super::txn::TxnGuard;
+
+/// The values that a transaction has loaded, and where they are in the log.
+#[derive(Debug, Default)]
+pub struct LoadedValues {
+    keys: Vec<(Vec<u8>, LogPosition)>,
+    size: usize,
+}
+
+impl LoadedValues {
+    /// Like [`TxnGuard::load`].
+    ///
+    /// # Errors
+    /// The value cannot be read. The key is still cold.
+    pub fn load(&mut self, txn: &mut TxnGuard<'_>, key: &[u8]) -> io::Result<()> {
+        let Some(mut keys) = txn.write_key(key) else { return Ok(()) };
+        if let Some(size) = keys.read().cold_size(key) {
+            let position = keys.find(keys.seed().hash_key(key), key).and_then(|it| it.position());
+            self.keys.extend(position.map(|position| (key.to_vec(), position)));
+            self.size += size;
+        }
+        keys.load_locked(key)
+    }
+
+    /// Spills those that are unchanged, if all together exceed `size_max`.
+    pub fn spill_above(&mut self, txn: &mut TxnGuard<'_>, size_max: usize) {
+        if self.size <= size_max {
+            return;
+        }
+        for (key, position) in std::mem::take(self).keys {
+            if let Some(mut keys) = txn.write_key(&key) {
+                keys.spill_again(&key, position);
+            }
+        }
+    }
+}
