@@ -42,13 +42,9 @@ impl Rejection {
     /// All transactions count as writes, but one that only reads needs neither a write quorum nor a
     /// writable disk. Whether a script writes shows only when it runs.
     pub(super) fn spares(&self, request: &Request<'_>, engine: &Engine) -> bool {
-        let is_lone_script = matches!(
-            request.spec.run,
-            ExecKind::Atomic(AtomicCommand::Eval | AtomicCommand::FCall)
-        );
         match self {
             Rejection::Routing(AdmissionError::NoQuorum(_)) => is_read_only_txn(request),
-            Rejection::Write(WriteError::Misconf(_)) if is_lone_script => {
+            Rejection::Write(WriteError::Misconf(_)) if is_lone_script(request) => {
                 engine.disk_error().is_some()
             }
             Rejection::Write(WriteError::Misconf(_)) => {
@@ -57,6 +53,11 @@ impl Rejection {
             _ => false,
         }
     }
+}
+
+/// Whether a request is a script outside MULTI that may write.
+fn is_lone_script(request: &Request<'_>) -> bool {
+    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::Eval | AtomicCommand::FCall))
 }
 
 /// Whether reads consult other replicas, although writes do not.
@@ -93,14 +94,22 @@ impl QuorumCoordinator {
             let effective = EffectiveQuorum { strict: true, w: 1, ..plan.effective };
             return Ok(QuorumPlan { effective, ..plan });
         }
-        self.admit(request, vnode, now).or_else(|rejection| {
+        let plan = self.admit(request, vnode, now).or_else(|rejection| {
             if !rejection.spares(request, &self.engine) {
                 return Err(rejection);
             }
             let plan = self.admit_as(request, false, vnode, now)?;
             let can_run = plan.needs_read_only || !plan.needs_quorum_round(true);
             if can_run { Ok(plan) } else { Err(rejection) }
-        })
+        })?;
+        if !(is_lone_script(request) && reads_replicas()) {
+            return Ok(plan);
+        }
+        // It may turn out to be a read, so it needs R as well as W.
+        let read = self.admit_as(request, false, vnode, now)?;
+        let effective = EffectiveQuorum { strict: true, ..read.effective };
+        let fallbacks = std::cmp::max_by_key(read.fallbacks, plan.fallbacks, |it| it.len());
+        Ok(QuorumPlan { effective, fallbacks, ..read })
     }
 
     fn admit_as(

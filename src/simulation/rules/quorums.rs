@@ -200,9 +200,25 @@ fn overrides_apply_to_scripts_functions_and_reads_of_several_slots() {
         let no_quorum = Some("NOQUORUM".to_owned());
         assert_eq!(code_of("KV.QUORUM W 3 EVAL redis.call('del',KEYS[1]) 1 a"), no_quorum);
         assert_eq!(code_of("KV.QUORUM R 3 SUNION a b"), no_quorum);
+        assert_eq!(code_of("KV.QUORUM R 3 EVAL redis.call('scard',KEYS[1]) 1 a"), no_quorum);
+        assert_eq!(code_of("KV.QUORUM R 2 EVAL redis.call('incr',KEYS[1]) 1 c"), None);
         for words in ["KV.QUORUM R 2 SUNION a b", "DEL b", "KV.QUORUM R 3", "MULTI", "SCARD a"] {
             assert_eq!(code_of(words), None, "{words}");
         }
         assert_eq!(code_of("EXEC"), no_quorum);
+    });
+}
+
+#[test]
+fn script_that_asks_for_r_still_writes_to_a_fallback_replica() {
+    simulate(|| {
+        let cluster = &mut start(4, EVENTUAL, "");
+        cluster.kill(2);
+        settle();
+        for key in 0..8 {
+            let script =
+                format!("KV.QUORUM R 2 W 3 EVAL return(redis.call('incr',KEYS[1])) 1 {key}");
+            assert_eq!(try_run(cluster, 1, &script), Value::Integer(1));
+        }
     });
 }

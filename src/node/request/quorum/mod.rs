@@ -39,7 +39,7 @@ use kvorum_command::spec::flags::Flag;
 use kvorum_coordinator::operation::{self, Effect, KeySnapshots};
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::quorum_round::QuorumFailure;
-use kvorum_coordinator::sloppy_quorum::QuorumPlan;
+use kvorum_coordinator::sloppy_quorum::{Fallbacks, QuorumPlan};
 use kvorum_metrics::counters::Metrics;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
@@ -117,6 +117,8 @@ pub(super) struct OperationRequest {
     vnodes: SmallVec<[VnodeId; 2]>,
     /// The W of its contract.
     w: u8,
+    /// Only a script at level `eventual` writes to fallback replicas after a round.
+    fallbacks: Fallbacks,
 }
 
 #[derive(Debug)]
@@ -142,7 +144,14 @@ impl OperationRequest {
         vnode: VnodeId,
         w: u8,
     ) -> OperationRequest {
-        OperationRequest { request, keys: smallvec![key], vnode, vnodes: SmallVec::new(), w }
+        OperationRequest {
+            request,
+            keys: smallvec![key],
+            vnode,
+            vnodes: SmallVec::new(),
+            w,
+            fallbacks: Fallbacks::new(),
+        }
     }
 
     pub(super) fn key(&self, index: u32) -> &[u8] {
@@ -220,8 +229,14 @@ impl QuorumCoordinator {
         if request.may_span_vnodes() {
             vnodes.extend(self.engine.keys_with_vnodes(request, vnode).map(|(vnode, _)| vnode));
         }
-        let work =
-            OperationRequest { request: owned_request, keys, vnode, vnodes, w: plan.contract_w };
+        let work = OperationRequest {
+            request: owned_request,
+            keys,
+            vnode,
+            vnodes,
+            w: plan.contract_w,
+            fallbacks: plan.fallbacks.clone(),
+        };
         let (mut reply, mut absent) = (ReplyBytes::new(), AbsentKeys::new());
         let mut waiting_since = None;
         let seen = loop {
@@ -299,7 +314,7 @@ impl QuorumCoordinator {
         let request = OwnedRequest::of(request);
         let operation = QuorumTask {
             machine: operation::QuorumOperation::probe(&others, seen, &mut effects),
-            work: OperationRequest { request, keys, vnode, vnodes: SmallVec::new(), w: 1 },
+            work: OperationRequest { keys, ..OperationRequest::single_key(request, 0, vnode, 1) },
             reply,
             absent: AbsentKeys::new(),
             reply_to: Some(reply_to),
@@ -472,7 +487,11 @@ impl QuorumCoordinator {
         work.request.with(|request| {
             let task = VnodeRequest { request, vnode: work.vnode };
             let admitted = AdmittedRequest::new(task, RequestForm::Unknown, (w, work.w));
-            let admitted = AdmittedRequest { operation: Some(slab_key), ..admitted };
+            let admitted = AdmittedRequest {
+                operation: Some(slab_key),
+                fallbacks: &work.fallbacks,
+                ..admitted
+            };
             let once = |batch: &mut Batch| {
                 batch.with_loads_under_locks(|batch| {
                     admitted.run(&self.local, self, batch, &mut out)
