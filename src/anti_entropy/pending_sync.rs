@@ -418,6 +418,7 @@ impl PendingSync {
     /// missing writes.
     pub fn on_wal_writable(&mut self, is_writable: bool, out: &mut Vec<Effect>) {
         self.wal_unwritable = !is_writable;
+        self.check_eligibility(out);
         self.start_pending_exchanges(out);
         // No exchange ends the gap of a peer that shares no vnode.
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
@@ -840,7 +841,7 @@ impl PendingSync {
             && self.handshakes_done
             && !self.has_met_no_peer
             && self.ineligible_until.is_none()
-            && self.is_settled()
+            && (self.is_settled() || self.has_only_blocked_exchanges())
         {
             self.is_returning = false;
         }
@@ -849,6 +850,15 @@ impl PendingSync {
             self.was_eligible = is_eligible;
             out.push(Effect::EligibilityChanged);
         }
+    }
+
+    /// Whether only its own WAL keeps this node from catching up. It serves reads as a last resort
+    /// meanwhile, and recovers before it counts for writes.
+    fn has_only_blocked_exchanges(&self) -> bool {
+        let is_awaited = |state: &PeerSync| {
+            matches!(state.stream, StreamState::Disconnected | StreamState::CatchingUp)
+        };
+        self.wal_unwritable && !self.peers.values().any(is_awaited)
     }
 
     // ---- queries ------------------------------------------------------------------------------

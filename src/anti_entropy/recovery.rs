@@ -20,6 +20,7 @@
 //!
 //! * if it was already unreachable before this node's last WAL sync. What a power cut destroyed was
 //!   written after that, so another peer has it;
+//! * for long, if this node has lost nothing that it had acknowledged;
 //! * if an operator has given it up;
 //! * at level `eventual`, once it has been absent for long. What only it stores is missing until it
 //!   returns, as in a network partition.
@@ -52,6 +53,8 @@ pub const ABSENCE_TIMEOUT_MS: u64 = 5_000;
 /// How much a node may have lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LossExtent {
+    /// Writes that it dropped while its WAL was not writable. It counted for none of them.
+    Unacknowledged,
     /// What it wrote since the last WAL sync.
     Tail,
     /// Anything.
@@ -136,7 +139,7 @@ impl VnodeRecovery {
             || done(ExchangeStatus::WhileRecovering) == done(ExchangeStatus::WhileEligible);
         done(ExchangeStatus::WhileEligible) >= needed && others.len() == self.local
             || done(ExchangeStatus::WhileRecovering) == others.len()
-            || self.lost == LossExtent::Tail
+            || self.lost <= LossExtent::Tail
                 && sure
                 // Only a peer can tell whether this node's data directory is an older copy.
                 && done(ExchangeStatus::WhileRecovering) > 0
@@ -144,7 +147,7 @@ impl VnodeRecovery {
     }
 
     /// Whether the vnode may become eligible without the absent peers.
-    fn can_skip_absent(&self, absent: &BTreeMap<NodeId, AbsentPeer>) -> bool {
+    fn can_skip_absent(&self, absent: &BTreeMap<NodeId, AbsentPeer>, is_strict: bool) -> bool {
         let is = |fits: fn(&AbsentPeer) -> bool| move |node| absent.get(&node).is_some_and(fits);
         // Serving an empty vnode in place of the lost data would be useless.
         let (local, remote) = self.candidates().split_at(self.local);
@@ -153,6 +156,7 @@ impl VnodeRecovery {
             && sources.all(|(_, state)| *state == ExchangeStatus::NotDone);
         self.unsynced_peers().all(is(|absent| absent.is_abandoned))
             || !empty
+                && (!is_strict || self.lost == LossExtent::Unacknowledged)
                 && self.unsynced_peers().all(is(|absent| absent.is_abandoned || absent.timed_out))
     }
 }
@@ -224,7 +228,7 @@ impl Recovery {
         quorums: RecoveryQuorums,
         lost: LossExtent,
     ) {
-        self.vnodes.remove(&vnode);
+        let lost = self.vnodes.remove(&vnode).map_or(lost, |earlier| earlier.lost.max(lost));
         self.begin(vnode, others, quorums, lost);
     }
 
@@ -292,6 +296,8 @@ impl Recovery {
     /// Changes the absence timeout after a change of the keyspace's level. See [`Recovery::new`].
     pub(crate) fn set_absence_timeout(&mut self, absence_timeout_ms: Option<u64>) {
         self.absence_timeout_ms = absence_timeout_ms;
+        // The next tick finds those that have timed out, and what follows from it now.
+        self.absent.values_mut().for_each(|absent| absent.timed_out = false);
     }
 
     /// A full exchange of `vnode` with `peer` has finished. `eligible`: the peer was eligible
@@ -347,7 +353,7 @@ impl Recovery {
 
     /// Checks the absence timeouts.
     pub fn on_tick(&mut self, now: MonotonicMs) {
-        let Some(absence_timeout_ms) = self.absence_timeout_ms else { return };
+        let absence_timeout_ms = self.absence_timeout_ms.unwrap_or(ABSENCE_TIMEOUT_MS);
         let mut changed = false;
         for absent in self.absent.values_mut() {
             let timed_out = now.since(absent.since) >= absence_timeout_ms;
@@ -362,7 +368,8 @@ impl Recovery {
     fn reevaluate(&mut self, vnode: VnodeId) {
         let Recovery { absent, absent_at_sync, .. } = self;
         let Some(vnode_state) = self.vnodes.get_mut(&vnode) else { return };
-        vnode_state.is_eligible |= vnode_state.can_skip_absent(absent);
+        vnode_state.is_eligible |=
+            vnode_state.can_skip_absent(absent, self.absence_timeout_ms.is_none());
         if vnode_state.is_complete(absent_at_sync) {
             self.vnodes.remove(&vnode);
         }
@@ -428,7 +435,10 @@ impl Recovery {
             let alone = vnode_state.unsynced_peers().all(|node| self.absent.contains_key(&node));
             awaited.extend(vnode_state.unsynced_peers().filter(|&node| {
                 let absent = self.absent.get(&node).filter(|absent| !absent.is_abandoned);
-                absent.is_some_and(|absent| (!absent.timed_out || alone) && !proved(node))
+                absent.is_some_and(|absent| {
+                    (!absent.timed_out || alone || self.absence_timeout_ms.is_none())
+                        && !proved(node)
+                })
             }));
         }
         awaited

@@ -323,7 +323,10 @@ impl Admission<'_> {
     pub fn failover_reader(&self, vnode: VnodeId) -> Option<MemberIndex> {
         let (me, routes) = (self.routes.me(), self.routes);
         let fits = |&peer: &MemberIndex| {
-            routes.reachability(peer).is_quorum_eligible() && !routes.is_slow(peer)
+            // A reader stores the newer state that it finds.
+            routes.reachability(peer).is_quorum_eligible()
+                && !routes.is_slow(peer)
+                && !routes.is_log_failing(peer)
         };
         let mut replicas = routes.replicas(vnode).iter().copied().filter(fits);
         let first = replicas.next().filter(|_| !self.is_left_to_home(vnode))?;

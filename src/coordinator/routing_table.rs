@@ -452,12 +452,12 @@ impl RoutingTable {
         self.member(peer).is_slow.load(Ordering::Relaxed)
     }
 
-    /// Records whether a peer reports that its WAL is not writable.
+    /// Records whether a member reports that its WAL is not writable.
     pub fn set_log_failing(&self, peer: MemberIndex, is_failing: bool) {
         self.member(peer).is_log_failing.store(is_failing, Ordering::Release);
     }
 
-    /// Whether a peer reports that its WAL is not writable.
+    /// Whether a member reports that its WAL is not writable.
     pub fn is_log_failing(&self, peer: MemberIndex) -> bool {
         self.member(peer).is_log_failing.load(Ordering::Acquire)
     }
@@ -466,7 +466,9 @@ impl RoutingTable {
     /// may count toward R. One that has also lost data rejects the request itself.
     pub fn read_only_replicas(&self, vnode: VnodeId) -> impl Iterator<Item = MemberIndex> {
         self.replicas(vnode).iter().copied().filter(|&peer| {
-            self.reachability(peer) == Reachability::Recovering && self.is_log_failing(peer)
+            peer != self.me
+                && self.reachability(peer) == Reachability::Recovering
+                && self.is_log_failing(peer)
         })
     }
 

@@ -207,7 +207,7 @@ impl<'a> HealthProbe<'a> {
                 member,
                 presence: presence(status),
                 is_disk_stalled: status.is_disk_stalled(),
-                is_log_failing: node.cluster.is_log_failing(status.node, &node.engine),
+                is_log_failing: node.cluster.is_log_failing(status.node),
                 is_clock_skewed: status.is_clock_skewed,
                 lag_ms: status.lag_ms,
                 usage: status.report.and_then(|report| report.fullness).unwrap_or_default(),

@@ -64,7 +64,9 @@ impl PendingSync {
             Some(StreamState::CaughtUp) => !is_back,
             _ => false,
         };
-        may_send || self.awaits_writes_of(lost, is_back, PeerSync::is_expected)
+        // A node that cannot store them succeeds only for reads.
+        may_send
+            || !self.wal_unwritable && self.awaits_writes_of(lost, is_back, PeerSync::is_expected)
     }
 
     /// A link to `peer` is about to come up. Failovers await it, even if its last incarnation is

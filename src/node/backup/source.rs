@@ -167,7 +167,7 @@ impl Backups {
         }
         match self.cluster.unsettled.read(|pending| pending.recovery().loss(vnode)) {
             Some(LossExtent::Anything) => CopyState::Damaged,
-            Some(LossExtent::Tail) | None => CopyState::Behind,
+            Some(LossExtent::Unacknowledged | LossExtent::Tail) | None => CopyState::Behind,
         }
     }
 

@@ -184,11 +184,8 @@ impl Cluster {
     }
 
     /// Whether the WAL of a member, which may be this node, is known not to be writable.
-    pub(crate) fn is_log_failing(&self, node: NodeId, engine: &Engine) -> bool {
-        self.routes.index(node).is_some_and(|peer| match peer == self.routes.me() {
-            true => engine.is_ignoring_changes(),
-            false => self.routes.is_log_failing(peer),
-        })
+    pub(crate) fn is_log_failing(&self, node: NodeId) -> bool {
+        self.routes.index(node).is_some_and(|member| self.routes.is_log_failing(member))
     }
 
     /// Whether `peer` has responded or refused a connection since this node started.

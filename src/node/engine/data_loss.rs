@@ -28,9 +28,9 @@ impl DataLoss {
         DataLoss { lost: Some(LossExtent::Anything), ..DataLoss::default() }
     }
 
-    /// The loss of the latest writes, such as those that this node did not store.
-    pub(crate) fn tail() -> DataLoss {
-        DataLoss { lost: Some(LossExtent::Tail), ..DataLoss::default() }
+    /// The loss of the writes that this node did not store.
+    pub(crate) fn unacknowledged() -> DataLoss {
+        DataLoss { lost: Some(LossExtent::Unacknowledged), ..DataLoss::default() }
     }
 
     pub(crate) fn is_none(&self) -> bool {

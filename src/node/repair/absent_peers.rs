@@ -48,7 +48,7 @@ impl RepairService {
         let recovering = self.cluster.vnodes_recovering();
         if recovering > 0 {
             let what = match losses.lost {
-                Some(LossExtent::Tail) => "its last writes",
+                Some(LossExtent::Unacknowledged | LossExtent::Tail) => "its last writes",
                 _ => "writes",
             };
             warn!("this node may have lost {what}: {recovering} vnodes are restored from peers");

@@ -117,7 +117,9 @@ impl RepairService {
     /// Checks whether the WAL is writable, and notifies the peers of a change.
     pub(crate) fn poll_log_health(&self) {
         let Some(log) = &self.engine.log else { return };
-        match (log.write_error(), self.engine.is_ignoring_changes()) {
+        let (error, routes) = (log.write_error(), &self.cluster.routes);
+        routes.set_log_failing(routes.me(), error.is_some());
+        match (error, self.engine.is_ignoring_changes()) {
             (Some(why), false) => {
                 error!(why, "WAL is not writable; rejecting writes, still serving reads");
                 self.engine.is_ignoring_changes.store(true, Ordering::Release);
@@ -133,7 +135,7 @@ impl RepairService {
                 info!("WAL is writable again");
                 // Start recovery first, or the node would briefly be eligible despite the writes
                 // that it missed.
-                self.begin_recovery(&DataLoss::tail());
+                self.begin_recovery(&DataLoss::unacknowledged());
                 self.engine.is_ignoring_changes.store(false, Ordering::Release);
                 self.pending_sync.update(|pending, out| pending.on_wal_writable(true, out));
                 self.cluster.update_local_state(&self.engine);

@@ -367,7 +367,7 @@ impl TopologyService {
                 0 => String::new(),
                 limit => format!(" ({} of {} used)", format_bytes(disk.used), format_bytes(limit)),
             };
-            (is_full || self.cluster.is_log_failing(node, &self.engine)).then(|| {
+            (is_full || self.cluster.is_log_failing(node)).then(|| {
                 format!("{node} cannot write to its disk{usage}: vnodes that need it wait")
             })
         };

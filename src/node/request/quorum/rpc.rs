@@ -183,6 +183,10 @@ impl QuorumCoordinator {
                     let theirs = known.unwrap_or_else(EntrySummary::absent);
                     return ReplicaResponse::Summary { theirs, local: here() };
                 }
+                // The commit would fail, and close the client's connection.
+                if self.engine.log.as_ref().is_some_and(|log| log.has_failed_write()) {
+                    return ReplicaResponse::Rejected;
+                }
                 let mut is_new = false;
                 match record.as_ref().filter(|record| record.verify()) {
                     Some(record) => {
