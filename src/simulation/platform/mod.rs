@@ -52,7 +52,7 @@ enum ProcessState {
 struct Host {
     machine: Rc<Machine>,
     disk: SimDisk,
-    is_disk_full: Cell<bool>,
+    free_space: Cell<Option<u64>>,
     process: Cell<ProcessState>,
 }
 
@@ -76,7 +76,7 @@ impl Host {
             process.kill();
             network::close_all(process);
             self.disk.process_kill();
-            self.disk.set_space(self.is_disk_full.get().then_some(0));
+            self.disk.set_space(self.free_space.get());
             self.process.set(ProcessState::Exited(status));
         }
     }
@@ -119,7 +119,7 @@ impl Testbed {
         let (machine, disk) = (Rc::new(Machine { id, ..Machine::default() }), SimDisk::default());
         machine.disk.replace(Some(Box::new(disk.clone())));
         let process = Cell::new(ProcessState::Down);
-        let host = Host { machine, disk, is_disk_full: Cell::new(false), process };
+        let host = Host { machine, disk, free_space: Cell::new(None), process };
         host.reset_sync_time();
         self.hosts.insert(id, Rc::new(host));
         let peers = address_of(id, 1);
@@ -239,9 +239,9 @@ impl Testbed {
         &self.hosts[&id].disk
     }
 
-    pub(crate) fn set_disk_full(&self, id: usize, is_full: bool) {
-        self.hosts[&id].is_disk_full.set(is_full);
-        self.hosts[&id].disk.set_space(is_full.then_some(0));
+    pub(crate) fn set_disk_space(&self, id: usize, free: Option<u64>) {
+        self.hosts[&id].free_space.set(free);
+        self.hosts[&id].disk.set_space(free);
     }
 
     pub(crate) fn wipe(&self, id: usize) {

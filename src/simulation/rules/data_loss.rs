@@ -142,11 +142,15 @@ fn writes_dropped_on_a_full_disk_are_restored_during_an_unfinished_recovery() {
         fill_disk(cluster, 3, 1);
         settle();
         run_each(cluster, 1, 0..20, "KV.QUORUM W 1 SADD dropped #");
+        run_each(cluster, 1, 0..300, &format!("KV.QUORUM W 1 SET long:# {}", random_text(9_000)));
+        let count = run(cluster, 1, "DBSIZE");
         slow_down_links();
+        cluster.throttle(3, 200_000);
         cluster.set_disk_full(3, false);
         run(cluster, 1, "SET key acknowledged-by-n3-again");
         cluster.kill(1);
         assert_eq!(run(cluster, 3, "SCARD dropped"), Value::Integer(20));
+        assert_eq!(run(cluster, 3, "DBSIZE"), count);
     });
 }
 
@@ -364,6 +368,37 @@ fn reads_continue_while_most_disks_are_full() {
             [(3, 0), (3, 1), (3, 2), (4, 0)]
                 .into_iter()
                 .for_each(|(n, spared)| check(n, level, spared));
+        }
+    });
+}
+
+#[test]
+fn node_that_has_space_again_does_not_wait_for_an_absent_one() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "--segment-size 1mb");
+        cluster.set_disk_full(3, true);
+        run_each(cluster, 1, 0..60, &format!("SET filler:# {}", random_text(60_000)));
+        await_log(cluster, 3, "WAL is not writable; rejecting");
+        run(cluster, 1, "SET key missed");
+        assert_eq!(run(cluster, 3, "GET key"), Value::bulk("missed"));
+        cluster.kill(1);
+        cluster.set_disk_full(3, false);
+        assert_eq!(run(cluster, 3, "SET key new GET"), Value::bulk("missed"));
+    });
+}
+
+#[test]
+fn cluster_that_starts_on_full_disks_serves_reads() {
+    simulate(|| {
+        for quorum in [EVENTUAL, QUORUM] {
+            let cluster = &mut start(3, quorum, "--segment-size 1mb");
+            run(cluster, 1, "KV.QUORUM W 3 SET key old");
+            (1..=3).for_each(|node| assert!(cluster.terminate(node).success()));
+            (1..=3).for_each(|node| cluster.set_disk_space(node, Some(16 << 10)));
+            (1..=3).for_each(|node| cluster.launch(node));
+            (1..=3).for_each(|node| await_log(cluster, node, "WAL is not writable; rejecting"));
+            settle();
+            (1..=3).for_each(|node| assert_eq!(run(cluster, node, "GET key"), Value::bulk("old")));
         }
     });
 }

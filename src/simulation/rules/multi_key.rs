@@ -370,10 +370,14 @@ fn replica_that_has_missed_the_last_mset_of_its_coordinator_shows_no_part_of_it(
 fn replica_shows_no_part_of_an_mset_from_a_dropped_backlog() {
     simulate(|| {
         for (node, others) in [(3, [1, 2]), (2, [1, 3]), (1, [2, 3])] {
-            let (cluster, value) = (&start(3, EVENTUAL, "--stream-backlog-size 1mb"), long_value());
-            let mut reader = read_only_client(cluster, node);
-            begin_slow_repair(cluster, (node, others), &value);
-            await_whole(&mut reader, &value);
+            // With W=1, a node that is far behind does not reject the reads.
+            for w in [1, 2] {
+                let (cluster, value) =
+                    (&start(3, (3, 1, w), "--stream-backlog-size 1mb"), long_value());
+                let mut reader = read_only_client(cluster, node);
+                begin_slow_repair(cluster, (node, others), &value);
+                await_whole(&mut reader, &value);
+            }
         }
     });
 }
@@ -806,6 +810,10 @@ fn replica_without_a_link_to_its_coordinator_shows_no_part_of_an_mset() {
         settle();
         run(cluster, 1, &on_keys("MSET", &value));
         await_whole(&mut reader, &value);
+        // This one is too old to be resent whole.
+        run(cluster, 1, &on_keys("MSET", "last"));
+        fill_log(cluster, 1);
+        await_whole(&mut reader, "last");
     });
 }
 

@@ -120,7 +120,12 @@ impl Cluster {
     }
 
     pub(crate) fn set_disk_full(&self, node: usize, is_full: bool) {
-        self.hosts.testbed.set_disk_full(node, is_full);
+        self.set_disk_space(node, is_full.then_some(0));
+    }
+
+    /// Sets the free bytes of a node's disk; `None` for no limit.
+    pub(crate) fn set_disk_space(&self, node: usize, free: Option<u64>) {
+        self.hosts.testbed.set_disk_space(node, free);
     }
 
     /// Kills these nodes, which lose or tear some of what they have not synced.
