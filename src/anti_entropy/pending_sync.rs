@@ -837,11 +837,17 @@ impl PendingSync {
 
     fn check_eligibility(&mut self, out: &mut Vec<Effect>) {
         self.check_far_behind(out);
+        // If only its own WAL keeps this node from catching up, it serves reads as a last resort. It
+        // recovers before it counts for writes.
+        let is_awaited = |state: &PeerSync| {
+            matches!(state.stream, StreamState::Disconnected | StreamState::CatchingUp)
+        };
+        let is_blocked = self.wal_unwritable && !self.peers.values().any(is_awaited);
         if self.is_returning
             && self.handshakes_done
             && !self.has_met_no_peer
             && self.ineligible_until.is_none()
-            && (self.is_settled() || self.has_only_blocked_exchanges())
+            && (self.is_settled() || is_blocked)
         {
             self.is_returning = false;
         }
@@ -850,15 +856,6 @@ impl PendingSync {
             self.was_eligible = is_eligible;
             out.push(Effect::EligibilityChanged);
         }
-    }
-
-    /// Whether only its own WAL keeps this node from catching up. It serves reads as a last resort
-    /// meanwhile, and recovers before it counts for writes.
-    fn has_only_blocked_exchanges(&self) -> bool {
-        let is_awaited = |state: &PeerSync| {
-            matches!(state.stream, StreamState::Disconnected | StreamState::CatchingUp)
-        };
-        self.wal_unwritable && !self.peers.values().any(is_awaited)
     }
 
     // ---- queries ------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ const METHODS_MAX: usize = 80;
 const LARGE_TYPES: &[(&str, usize)] = &[
     ("anti_entropy::PendingSync", 139),
     ("linear::Replica", 118),
-    ("node::Cluster", 181),
+    ("node::Cluster", 180),
     ("node::Replication", 84),
     ("node::TopologyService", 92),
     ("server::Session", 122),

@@ -163,10 +163,14 @@ impl<T> Replica<T> {
 
     // ---- retention ----
 
-    /// Retains the whole lane for `to`, unless it has been offered this copy before.
-    pub(super) fn begin_retention(&mut self, to: NodeId, last: LogIndex) {
-        if self.retentions.get(&to).is_none_or(|retention| retention.last != last) {
-            self.retentions.insert(to, Retention { last, position: 0 });
+    /// Offers a copy of the lane up to `last` to a follower whose entries are gone.
+    pub fn offer_copy(&mut self, to: NodeId, term: Term, last: LogId, env: &Environment<'_>) {
+        if term == self.term() && self.leadership.is_some() {
+            // Retain the whole lane, unless this copy was offered before.
+            if self.retentions.get(&to).is_none_or(|retention| retention.last != last.index) {
+                self.retentions.insert(to, Retention { last: last.index, position: 0 });
+            }
+            self.send(to, GroupRpc::CopyOffer { term, last }, env);
         }
     }
 

@@ -341,14 +341,6 @@ impl<T> Replica<T> {
         }
     }
 
-    /// Offers a copy of the lane up to `last` instead.
-    pub fn offer_copy(&mut self, to: NodeId, term: Term, last: LogId, env: &Environment<'_>) {
-        if term == self.term() && self.leadership.is_some() {
-            self.begin_retention(to, last.index);
-            self.send(to, GroupRpc::CopyOffer { term, last }, env);
-        }
-    }
-
     // ---- voters and leadership ----
 
     /// Whether `node` counts, responds and is nearly up to date.

@@ -4,7 +4,10 @@ use std::io;
 
 use crate::log::position::LogPosition;
 
+use super::block::Block;
+use super::spill::replace_with_stub;
 use super::txn::TxnGuard;
+use super::vnode_write::VnodeWrite;
 
 /// The values that a transaction has loaded, and where they are in the log.
 #[derive(Debug, Default)]
@@ -35,8 +38,21 @@ impl LoadedValues {
         }
         for (key, position) in std::mem::take(self).keys {
             if let Some(mut keys) = txn.write_key(&key) {
-                keys.spill_again(&key, position);
+                spill_again(&mut keys, &key, position);
             }
         }
     }
+}
+
+/// Spills a key that was loaded from `position` under this lock, unless it has changed since.
+fn spill_again(keys: &mut VnodeWrite<'_>, key: &[u8], position: LogPosition) {
+    let hash = keys.seed().hash_key(key);
+    let is_unchanged = |block: &&mut Block| {
+        !block.is_cold() && block.position() == Some(position) && block.has_no_deltas()
+    };
+    let Some(block) = keys.table.find_to_move(hash, key).filter(is_unchanged) else { return };
+    let before = block.footprint();
+    replace_with_stub(block, position, keys.vnode, keys.store);
+    let after = block.footprint();
+    keys.resize_blocks(before, after);
 }

@@ -473,7 +473,7 @@ fn decide_spill(block: &mut Block, size: Footprint, journal: VnodeLog<'_>) -> Sp
 }
 
 /// Spills a block whose value is in the log at `position`.
-fn replace_with_stub(
+pub(super) fn replace_with_stub(
     block: &mut Block,
     position: LogPosition,
     vnode: &mut VnodeState,
@@ -490,19 +490,6 @@ fn replace_with_stub(
 }
 
 impl VnodeWrite<'_> {
-    /// Spills a key that was loaded from `position` under this lock, unless it has changed since.
-    pub(super) fn spill_again(&mut self, key: &[u8], position: LogPosition) {
-        let hash = self.seed().hash_key(key);
-        let is_unchanged = |block: &&mut Block| {
-            !block.is_cold() && block.position() == Some(position) && block.has_no_deltas()
-        };
-        let Some(block) = self.table.find_to_move(hash, key).filter(is_unchanged) else { return };
-        let before = block.footprint();
-        replace_with_stub(block, position, &mut self.vnode, self.store);
-        let after = block.footprint();
-        self.resize_blocks(before, after);
-    }
-
     /// Advances the hand by `bucket_budget` buckets, or fewer if there is nothing to do. No bucket
     /// is visited twice in one call of [`Store::spill_if_needed`], which has already `passed` that
     /// many here: a value that was just loaded must stay until its command has accessed it.
@@ -559,7 +546,7 @@ impl VnodeWrite<'_> {
                     found += before.bytes;
                 }
                 SpillDecision::Spill(position) => {
-                    replace_with_stub(block, position, &mut self.vnode, store);
+                    replace_with_stub(block, position, self.vnode, store);
                     found += before.bytes;
                 }
             }
