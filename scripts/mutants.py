@@ -81,6 +81,8 @@ def find(binary: str, name: str, mutant: Mutant, seconds: int) -> tuple[bool, st
     search = {"SIM_TO": "1000000", "SIM_SECONDS": str(seconds), "SIM_FAILURES": "1"}
     search |= {"SIM_MUTANT": name, "SIM_SCENARIO": mutant.get("scenario", "")}
     _, output = run_test(binary, mutant, search)
+    if "running 0 tests" in output:
+        return False, f"NO SUCH TEST: {mutant['test']}"
     failure = re.search(r"seed (\d+) FAILED.*\n.*panicked at .*\n(.*\n.*)", output)
     if not failure:
         return False, "SURVIVED" if "0 failed" in output else f"NO VERDICT: {output[-300:]}"

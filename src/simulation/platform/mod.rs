@@ -239,6 +239,10 @@ impl Testbed {
         &self.hosts[&id].disk
     }
 
+    pub(crate) fn set_disk_full(&self, id: usize, is_full: bool) {
+        self.set_disk_space(id, is_full.then_some(0));
+    }
+
     pub(crate) fn set_disk_space(&self, id: usize, free: Option<u64>) {
         self.hosts[&id].free_space.set(free);
         self.hosts[&id].disk.set_space(free);

@@ -120,7 +120,7 @@ impl Cluster {
     }
 
     pub(crate) fn set_disk_full(&self, node: usize, is_full: bool) {
-        self.set_disk_space(node, is_full.then_some(0));
+        self.hosts.testbed.set_disk_full(node, is_full);
     }
 
     /// Sets the free bytes of a node's disk; `None` for no limit.
