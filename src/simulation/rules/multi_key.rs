@@ -803,7 +803,7 @@ fn replica_shows_no_part_of_a_transfer_that_the_next_coordinator_overtakes() {
 fn replica_without_a_link_to_its_coordinator_shows_no_part_of_an_mset() {
     simulate(|| {
         let args = "--vnodes 64 --layout together --exchange-interval 1";
-        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
+        let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
         let (mut reader, value) = (read_only_client(cluster, 3), long_value());
         run(cluster, 1, &on_keys("KV.QUORUM W 3 MSET", "old"));
         cluster.partition(&[1], &[3]);
@@ -811,8 +811,10 @@ fn replica_without_a_link_to_its_coordinator_shows_no_part_of_an_mset() {
         run(cluster, 1, &on_keys("MSET", &value));
         await_whole(&mut reader, &value);
         // This one is too old to be resent whole.
+        cluster.freeze(3);
         run(cluster, 1, &on_keys("MSET", "last"));
         fill_log(cluster, 1);
+        cluster.resume(3);
         await_whole(&mut reader, "last");
     });
 }
