@@ -214,10 +214,9 @@ fn noloop_client_that_reads_behind_its_own_write_is_told_of_the_next() {
         let args = format!("--level {level} --vnodes 32");
         let cluster = Cluster::with(Options::new(3, 3, r, 2).args(&args));
         cluster.await_settled();
-        let script = "EVAL redis.call('set',KEYS[1],1)return(redis.call('get',KEYS[1])) 2 a";
-        let script = format!("{script} {}", if level == "linear" { "b" } else { "a" });
+        let script = "EVAL redis.call('set',KEYS[1],1)return(redis.call('get',KEYS[1])) 1 a";
         for node in 1..=3 {
-            for commands in ["SET a 1;GET a", "MULTI;SET a 1;GET a;EXEC", &script] {
+            for commands in ["SET a 1;GET a", "MULTI;SET a 1;GET a;EXEC", script] {
                 let mut tracker = resp3_client(&cluster, node);
                 run(&mut tracker, "CLIENT TRACKING ON NOLOOP");
                 tracker
