@@ -141,7 +141,9 @@ fn mset_at_the_memory_or_disk_limit_writes_nothing() {
 fn values_that_exceed_the_memory_together_are_read_and_deleted() {
     for r in [1, 2] {
         let cluster = start(3, r, "--maxmemory 8mb");
-        let (client, value) = (&mut cluster.client(2), incompressible(100_000));
+        // A test build takes seconds of CPU time for the MSET.
+        let client = &mut Client::connect_within(cluster.address(2), WITHIN).expect("a connection");
+        let value = incompressible(100_000);
         let (strings, hashes) = (keys("string:", 200), keys("hash:", 300));
         for key in &hashes {
             assert_eq!(client.call(&["HSET", key, "f", &value]).unwrap(), Value::Integer(1));
