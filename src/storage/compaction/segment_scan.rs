@@ -303,7 +303,7 @@ impl SegmentScan {
                 let frame = KeyFrame::of(kind, position, payload, |_| hash);
                 if let Some(frame) = frame.filter(|frame| keys.is_live(frame)) {
                     // Reads of the key would wait for a copy that cannot be written.
-                    is_blocked = log.has_fault() && log.has_failed_write();
+                    is_blocked = log.has_failed_write();
                     if is_blocked {
                         break;
                     }

@@ -126,7 +126,7 @@ impl Log {
 
     /// Whether the last write has failed, so that further frames would only pile up in memory.
     pub fn has_failed_write(&self) -> bool {
-        self.core.context.fault_of(|fault| fault == LogFault::Write).is_some()
+        self.has_fault() && self.core.context.fault_of(|fault| fault == LogFault::Write).is_some()
     }
 
     /// Waits until the written `position` is durable, or an fsync has failed.
