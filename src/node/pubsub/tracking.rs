@@ -360,7 +360,7 @@ impl PubSub {
         let (muted, trackers): (TrackerList, TrackerList) =
             (keys.remove(key).into_iter().flatten())
                 .partition(|tracker| tracker.is_muted_for(&tracker.options.read(), origin));
-        // The writer is told nothing, and a later read of its pipeline may be tracked already.
+        // The writer receives no invalidation, and its next read may be tracked already.
         if !muted.is_empty() {
             keys.insert(key.into(), muted);
         }

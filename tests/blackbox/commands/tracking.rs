@@ -209,7 +209,7 @@ fn noloop_hides_own_command_that_is_split_by_key() {
 }
 
 #[test]
-fn noloop_client_that_reads_behind_its_own_write_is_told_of_the_next() {
+fn noloop_client_that_reads_behind_its_own_write_receives_the_next_invalidation() {
     for (r, level) in [(1, "eventual"), (2, "linear")] {
         let args = format!("--level {level} --vnodes 32");
         let cluster = Cluster::with(Options::new(3, 3, r, 2).args(&args));
