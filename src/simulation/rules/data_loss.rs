@@ -394,11 +394,27 @@ fn cluster_that_starts_on_full_disks_serves_reads() {
             let cluster = &mut start(3, quorum, "--segment-size 1mb");
             run(cluster, 1, "KV.QUORUM W 3 SET key old");
             (1..=3).for_each(|node| assert!(cluster.terminate(node).success()));
+            (1..=3).for_each(|node| cluster.power_off(node));
             (1..=3).for_each(|node| cluster.set_disk_space(node, Some(16 << 10)));
             (1..=3).for_each(|node| cluster.launch(node));
             (1..=3).for_each(|node| await_log(cluster, node, "WAL is not writable; rejecting"));
             settle();
             (1..=3).for_each(|node| assert_eq!(run(cluster, node, "GET key"), Value::bulk("old")));
         }
+    });
+}
+
+#[test]
+fn disks_that_fill_while_the_cluster_is_stopped_leave_linear_reads() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
+        run(cluster, 1, "KV.KEYSPACE CREATE k: LEVEL linear");
+        run(cluster, 1, "SET k:a old");
+        settle();
+        (1..=3).for_each(|node| assert!(cluster.terminate(node).success()));
+        (1..=3).for_each(|node| cluster.set_disk_space(node, Some(16 << 10)));
+        (1..=3).for_each(|node| cluster.launch(node));
+        settle();
+        (1..=3).for_each(|node| assert_eq!(run(cluster, node, "GET k:a"), Value::bulk("old")));
     });
 }

@@ -132,8 +132,13 @@ impl Cluster {
     pub(crate) fn cut_power(&mut self, nodes: &[usize]) {
         for &node in nodes {
             self.kill(node);
-            self.hosts.testbed.cut_power(node, &mut fastrand::Rng::new());
+            self.power_off(node);
         }
+    }
+
+    /// Switches off the machine of a stopped node. Its disk forgets which space was reserved.
+    pub(crate) fn power_off(&self, node: usize) {
+        self.hosts.testbed.cut_power(node, &mut fastrand::Rng::new());
     }
 
     /// A power cut that happens to lose nothing. The node cannot know that.

@@ -28,6 +28,7 @@ use crate::log::syncer::LostRange;
 use crate::store::Store;
 use crate::store::block::{Block, TAGS};
 use crate::store::cold_read::ReadMode;
+use crate::store::state_parts::StateOrigin;
 use crate::store::vnode_read::{fits_frame, record_of};
 use crate::store::vnode_write::VnodeWrite;
 use kvorum_base::id::VnodeId;
@@ -196,7 +197,11 @@ impl VnodeWrite<'_> {
         let block = self.table.block_at(at).expect("the bucket is occupied");
         if let Some(entry) = block.large_ref().filter(|entry| entry.needs_parts()) {
             let (size, hash) = (entry.size(), self.store.seed().hash_key(block.key()));
-            block.record_delta_frame(self.journal.append_in_parts(block.key(), entry));
+            block.record_delta_frame(self.journal.append_in_parts(
+                block.key(),
+                entry,
+                StateOrigin::Copy,
+            ));
             self.vnode.cancel_capture(hash);
             return size;
         }

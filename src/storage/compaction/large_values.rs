@@ -35,7 +35,7 @@ impl Store {
         }
     }
 
-    fn move_as_one_frame(&self, vnode: VnodeId, key: &[u8]) -> Option<usize> {
+    pub(super) fn move_as_one_frame(&self, vnode: VnodeId, key: &[u8]) -> Option<usize> {
         let _exclusive = self.lock_off_lock_states();
         let entry = self.write(vnode, UnixMs(0), |keys| keys.begin_off_lock_state(key))?;
         let mut record = BytesMut::with_capacity(2 * entry.size());
@@ -46,7 +46,9 @@ impl Store {
         let is_long = record.len() > prewrite::uncopied_size_min();
         let prewritten = is_long.then(|| self.prewrite(vnode, &record)).flatten();
         self.txn_prewritten(&[vnode], UnixMs(0), prewritten, |txn| {
-            txn.write_vnode(vnode)?.finish_off_lock_state(&record)
+            let size = txn.write_vnode(vnode)?.finish_off_lock_state(&record)?;
+            txn.commit_copy(vnode, key);
+            Some(size)
         })
     }
 }

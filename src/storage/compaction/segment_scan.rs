@@ -291,7 +291,6 @@ impl SegmentScan {
         let SegmentScan { batch, scan, segment, force_locked, .. } = self;
         let (vnode, run) = batch.next_run();
         let (mut checked, mut moved, mut too_large, mut long) = (0, 0, None, None);
-        let mut is_blocked = false;
         batch.prefetch_keys(store, run.len());
         run.iter().for_each(|found| prefetch(scan.payload(found.offset, found.len).as_ptr()));
         let process = |keys: &mut VnodeWrite<'_>| {
@@ -302,11 +301,6 @@ impl SegmentScan {
                 let payload = scan.payload(offset, len);
                 let frame = KeyFrame::of(kind, position, payload, |_| hash);
                 if let Some(frame) = frame.filter(|frame| keys.is_live(frame)) {
-                    // Reads of the key would wait for a copy that cannot be written.
-                    is_blocked = log.has_failed_write();
-                    if is_blocked {
-                        break;
-                    }
                     if !*force_locked && keys.find(hash, frame.key).is_some_and(needs_off_lock_move)
                     {
                         long = Some(frame.key.to_vec());
@@ -339,9 +333,6 @@ impl SegmentScan {
         }
         self.unwritten.record(log, vnode, moved);
         self.moved += moved as u64;
-        if let Some(why) = is_blocked.then(|| log.write_error()).flatten() {
-            return Err(io::Error::other(why).into());
-        }
         too_large.map_or(Ok(moved), |offset| Err(SegmentScanError::TooLarge(offset)))
     }
 

@@ -17,6 +17,7 @@ use crate::log::position::LogPosition;
 use crate::store::accounting::BlockStats;
 use crate::store::block::{Block, Encoding};
 use crate::store::cold_read::ColdRecord;
+use crate::store::state_parts::StateOrigin;
 use crate::store::vnode_read::fits_frame;
 use crate::store::vnode_write::VnodeWrite;
 use kvorum_base::wire::WireError;
@@ -238,7 +239,7 @@ impl VnodeWrite<'_> {
             return false;
         }
         if let Some(entry) = block.large_ref().filter(|entry| entry.needs_parts()) {
-            block.record_delta_frame(journal.append_in_parts(key, entry));
+            block.record_delta_frame(journal.append_in_parts(key, entry, StateOrigin::Copy));
             self.vnode.cancel_capture(hash);
             return true;
         }

@@ -8,7 +8,7 @@ use kvorum_base::id::VnodeId;
 
 use super::Log;
 use super::frame::FrameKind;
-use super::position::LogPosition;
+use super::position::{LogPosition, pack_position};
 use super::prewrite::PrewrittenFrame;
 
 /// A larger frame is written at once, so that its buffer is freed before its block is allocated.
@@ -57,10 +57,21 @@ impl Log {
     ) -> LogPosition {
         let lane = self.lane_of(vnode);
         let (next_size, mut buffer) = (lane.next_size(), lane.buffer.lock());
-        let (position, end) = (buffer.append(next_size, write), buffer.end());
+        let (start, position, end) = (buffer.end(), buffer.append(next_size, write), buffer.end());
+        buffer.copies.add(start..end, lane.written());
         drop(buffer);
         self.on_appended(vnode, position, end);
         position
+    }
+
+    /// Declares that the vnode's last transaction, which begins at `start`, is such a copy.
+    pub(crate) fn mark_as_copy(&self, vnode: VnodeId, start: LogPosition) {
+        let (lane, end) =
+            (self.lane_of(vnode), self.appended[vnode.index()].load(Ordering::Acquire));
+        lane.buffer
+            .lock()
+            .copies
+            .add(pack_position(start.segment, start.offset)..end, lane.written());
     }
 
     /// Appends a vnode's already encoded `frames`, which end at the offsets `ends`, taking the

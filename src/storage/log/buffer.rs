@@ -13,6 +13,7 @@ use super::frame::{self, FrameKind};
 use super::position::{LogPosition, pack_position};
 use super::prewrite::{self, PrewrittenFrame};
 use super::segment::{self, SEGMENT_HEADER_SIZE};
+use super::unwritten_keys::CopyRanges;
 
 /// Consecutive frames waiting to be written to one segment.
 #[derive(Debug)]
@@ -73,6 +74,7 @@ pub(super) struct LaneBuffer {
     pub(super) total: u64,
     /// Whether those include a transaction of several frames.
     pub(super) has_txns: bool,
+    pub(super) copies: CopyRanges,
     /// In the log of a group, the changes since the last seal: see [`super::entries`].
     pub(super) open_entry: Option<BytesMut>,
 }

@@ -290,10 +290,11 @@ impl Lane {
         }
     }
 
-    /// Durably starts segment `number`. On a full disk it is made smaller. If even that does not
+    /// Durably starts the next segment. On a full disk it is made smaller. If even that does not
     /// fit, nothing is written until there is space: the maintenance thread keeps retrying, and all
     /// older segments stay readable.
-    pub(super) fn start(&self, context: &LaneContext, number: u32) -> io::Result<()> {
+    pub(super) fn start(&self, context: &LaneContext) -> io::Result<()> {
+        let number = self.first_segment_number(&*context.disk)?;
         if self.wanted_size.load(Ordering::Acquire) == 0 {
             // Until the live bytes are known: see `compaction_policy`.
             self.set_segment_size(compaction_policy::segment_size(0, context.segment_size));
@@ -325,6 +326,19 @@ impl Lane {
         context.disk.sync_dir(&self.dir)?;
         self.sync_watermark.advance(self.written());
         Ok(())
+    }
+
+    /// The number of this start's first segment. Removes unused preallocated segments and temporary
+    /// files of the previous process.
+    fn first_segment_number(&self, disk: &dyn Disk) -> io::Result<u32> {
+        let newest = self.files.read().keys().next_back().copied().unwrap_or(0);
+        for name in disk.list(&self.dir)? {
+            let is_unused = segment::segment_number(&name).is_some_and(|number| number > newest);
+            if is_unused || segment::is_temp(&name) {
+                disk.remove(&self.dir.join(name))?;
+            }
+        }
+        Ok(newest + 1)
     }
 
     /// Sets the segment size, starting with the next segment that is not yet preallocated.
@@ -359,13 +373,16 @@ impl Lane {
     /// Appends already encoded copies of live keys. Returns the end position of the last.
     pub(super) fn append_frames<'f>(&self, frames: impl Iterator<Item = &'f [u8]>) -> u64 {
         let mut buffer = self.buffer.lock();
+        let start = buffer.end();
         for frame in frames {
             buffer.append(self.next_size(), |out| {
                 out.extend_from_slice(frame);
                 frame.len()
             });
         }
-        buffer.end()
+        let end = buffer.end();
+        buffer.copies.add(start..end, self.written());
+        end
     }
 
     /// Appends a [prewritten](PrewrittenFrame) frame followed by `frames`, as one transaction.
@@ -569,14 +586,12 @@ impl Lane {
             return false;
         };
         if unwritten.end < self.appended() {
-            self.buffer.lock().take(BytesMut::new(), runs);
+            let mut buffer = self.buffer.lock();
+            buffer.take(BytesMut::new(), runs);
             for run in runs {
-                let end = pack_position(run.segment, run.end());
-                if end > unwritten.end {
+                if pack_position(run.segment, run.end()) > unwritten.end {
                     frame::add_checksums(&mut run.bytes);
-                    unwritten.add_frames(&run.bytes);
-                    run.prewritten.iter().for_each(|frame| unwritten.add_key(&frame.key));
-                    unwritten.end = end;
+                    unwritten.add_run(run, &buffer.copies);
                 }
             }
         }
@@ -796,19 +811,21 @@ impl Lane {
     }
 
     /// Stops writing: nothing more is taken from the buffer, and the current segment is rolled.
-    pub(super) fn finish(&self, context: &LaneContext) {
+    /// Reserved space is kept for the next start, which may find the disk full.
+    pub(super) fn finish(&self) {
         let mut writer = self.writer.lock();
         if std::mem::replace(&mut writer.closed, true) {
             return;
         }
         writer.active = None;
         drop(writer);
+        *self.next.lock() = NextSegment::default();
         self.roll_active();
-        let unused = std::mem::take(&mut *self.next.lock());
-        if unused.file.is_some() {
-            // If this fails, the next start removes it.
-            let _ = context.disk.remove(&self.dir.join(segment::segment_name(unused.number)));
-        }
+    }
+
+    /// Whether `number` is the last segment of a finished lane.
+    pub(super) fn has_finished_with(&self, number: u32) -> bool {
+        self.next.lock().number == 0 && unpack_position(self.written()).segment == number
     }
 
     /// The file of a segment.

@@ -248,14 +248,14 @@ impl Log {
         self.raise_ceiling(ceiling);
         for lane in &self.core.lanes {
             if let Some(newest) = lane.files.read().values().next_back() {
-                // A killed process leaves preallocated space behind. If releasing it fails here,
+                // The new segment takes the space that this one has left. If releasing it fails,
                 // compaction frees it later.
                 let _ = newest.file.set_len(newest.len);
             }
             for segment in lane.files.read().values() {
                 segment.file.sync()?;
             }
-            lane.start(&self.core.context, self.first_segment_number(lane)?)?;
+            lane.start(&self.core.context)?;
         }
         self.disk().sync_dir(&self.dir)?;
         if let Some(parent) = self.dir.parent() {
@@ -264,19 +264,6 @@ impl Log {
         syncer::start(&self.core, &mut self.threads.lock())?;
         self.is_started.store(true, Ordering::Release);
         Ok(())
-    }
-
-    /// The number of this start's first segment. Removes unused preallocated segments and temporary
-    /// files of the previous process.
-    fn first_segment_number(&self, lane: &Lane) -> io::Result<u32> {
-        let newest = lane.files.read().keys().next_back().copied().unwrap_or(0);
-        for name in self.disk().list(&lane.dir)? {
-            let is_unused = segment::segment_number(&name).is_some_and(|number| number > newest);
-            if is_unused || segment::is_temp(&name) {
-                self.disk().remove(&lane.dir.join(name))?;
-            }
-        }
-        Ok(newest + 1)
     }
 
     /// The lane of a vnode.
@@ -529,12 +516,6 @@ impl Log {
         self.core.lanes[lane].bytes()
     }
 
-    /// Bytes of preallocated space left in a lane.
-    #[cfg(test)]
-    pub(crate) fn reserved_space(&self, lane: usize) -> u64 {
-        self.core.lanes[lane].reserved_space()
-    }
-
     /// Reads from a segment until `buffer` is full or the segment ends, and returns the number of
     /// bytes read.
     ///
@@ -727,7 +708,7 @@ impl Log {
         }
     }
 
-    /// Writes, syncs and trims all segments. Nothing appended afterwards will be committed.
+    /// Writes, syncs and seals all segments. Nothing appended afterwards will be committed.
     ///
     /// # Errors
     /// A write or an fsync failed, so not everything is durable. The log is closed anyway.
@@ -744,7 +725,7 @@ impl Log {
         let finish = |lane: &Lane| {
             lane.append_end();
             let written = lane.write_out(&self.core.context, lane.appended(), true);
-            lane.finish(&self.core.context);
+            lane.finish();
             written
         };
         let written: Vec<_> = self.core.lanes.iter().map(finish).collect();

@@ -196,7 +196,10 @@ impl LaneSyncer<'_> {
     /// Syncs a segment, and seals it if it has been rolled.
     fn sync_and_seal(&mut self, number: u32, segment: &OpenSegment) -> io::Result<()> {
         let is_rolled = segment.stage == SegmentStage::Rolled;
-        if is_rolled && let Err(error) = segment.file.set_len(segment.len) {
+        if is_rolled
+            && !self.lane.has_finished_with(number)
+            && let Err(error) = segment.file.set_len(segment.len)
+        {
             warn!(lane = self.lane.number, number, "cannot trim a segment: {error}");
         }
         if !segment.sync_failed {

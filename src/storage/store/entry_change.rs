@@ -15,6 +15,7 @@ use bytes::BytesMut;
 
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
+use crate::store::state_parts::StateOrigin;
 use kvorum_anti_entropy::merkle::bucket_of;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::time::Dot;
@@ -374,7 +375,7 @@ impl ChangedKey<'_> {
     fn log_large_state(&self, entry: &Entry, record: LoggableRecord<'_>) -> (LogPosition, bool) {
         // With a record, the entry is about as large as that, and so fits in a frame.
         if matches!(record, LoggableRecord::Insufficient) && entry.needs_parts() {
-            return (self.journal.append_in_parts(self.key, entry), false);
+            return (self.journal.append_in_parts(self.key, entry, StateOrigin::Change), false);
         }
         (self.journal.append(FrameKind::State, |out| encode_entry(out, self.key, entry)), true)
     }

@@ -70,7 +70,7 @@ mod shard_pair;
 mod shared_string;
 mod single_node;
 mod spill;
-mod state_parts;
+pub(crate) mod state_parts;
 pub(super) mod table;
 pub mod txn;
 mod unreported_reads;

@@ -16,6 +16,8 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
+use bytes::BytesMut;
+
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
 use crate::log::{CommitPoint, Log};
@@ -52,6 +54,13 @@ enum RewriteError {
     /// The key has changed in a way that was not captured.
     Outdated,
     Disk(io::Error),
+}
+
+/// Whether the log already has a state that is appended.
+#[derive(Clone, Copy)]
+pub(crate) enum StateOrigin {
+    Copy,
+    Change,
 }
 
 /// A state that is being logged off-lock.
@@ -124,6 +133,7 @@ impl<'s> PartRewrite<'s> {
     fn log(
         mut self,
         entry: &mut Entry,
+        origin: StateOrigin,
         on_changes: impl Fn(&mut Entry, &[u8], &mut MemoryCap),
         install: impl FnOnce(&mut VnodeWrite<'_>, &mut Entry, LogPosition) -> bool,
     ) -> Result<usize, RewriteError> {
@@ -157,7 +167,7 @@ impl<'s> PartRewrite<'s> {
             }
             self.encoder.encode_changes(&changes, &mut part);
             keys.journal.append_part(&part);
-            keys.journal.append_copy(FrameKind::State, |out| self.encoder.encode_end(out));
+            keys.journal.append_end(origin, |out| self.encoder.encode_end(out));
             Ok(self.logged_bytes + part.len())
         })
     }
@@ -187,9 +197,24 @@ impl VnodeLog<'_> {
         direct.append_copy(FrameKind::Join, |out| out.extend_from_slice(part))
     }
 
+    /// Appends the End part, with which a state takes effect. Parts never enter a group's entries.
+    fn append_end(self, origin: StateOrigin, write: impl FnOnce(&mut BytesMut)) {
+        match origin {
+            StateOrigin::Change if !self.log().is_some_and(Log::has_entries) => {
+                self.append(FrameKind::State, write)
+            }
+            _ => self.append_copy(FrameKind::State, write),
+        };
+    }
+
     /// Appends a state in parts without releasing the lock, and returns the position of the first.
     /// Only for rare paths.
-    pub(crate) fn append_in_parts(self, key: &[u8], entry: &Entry) -> LogPosition {
+    pub(crate) fn append_in_parts(
+        self,
+        key: &[u8],
+        entry: &Entry,
+        origin: StateOrigin,
+    ) -> LogPosition {
         let (mut encoder, mut part, mut first) = (PartEncoder::new(key), Vec::new(), None);
         while encoder.encode_elements(entry, &mut part) {
             first.get_or_insert(self.append_part(&part));
@@ -197,7 +222,7 @@ impl VnodeLog<'_> {
             // After an error the frames stay in memory, and the commit reports it.
             let _ = self.log().map(|log| write_out(log, self.vnode));
         }
-        self.append_copy(FrameKind::State, |out| encoder.encode_end(out));
+        self.append_end(origin, |out| encoder.encode_end(out));
         first.expect("a state has a first part")
     }
 }
@@ -228,7 +253,7 @@ impl Store {
                 keys.table.find_to_move(hash, key).filter(|block| block.large_ref().is_some());
             block.map(|block| block.record_delta_frame(first)).is_some()
         };
-        match rewrite.log(&mut entry, |_, _, _| {}, install) {
+        match rewrite.log(&mut entry, StateOrigin::Copy, |_, _, _| {}, install) {
             Ok(bytes) => Ok(bytes),
             Err(RewriteError::Outdated) => Ok(0),
             Err(RewriteError::Disk(error)) => Err(error),
@@ -287,7 +312,7 @@ impl Store {
             replaced = keys.install_logged(hash, key, std::mem::take(merged), first);
             replaced.is_some()
         };
-        match rewrite.log(&mut merged, on_changes, install) {
+        match rewrite.log(&mut merged, StateOrigin::Change, on_changes, install) {
             Ok(_) => Ok(Some(MergeOutcome::Changed)),
             Err(RewriteError::Outdated) => Ok(None),
             Err(RewriteError::Disk(error)) => Err(error),

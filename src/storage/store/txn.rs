@@ -453,6 +453,16 @@ impl<'a> TxnGuard<'a> {
         }
     }
 
+    /// Commits frames that only repeat the state of `key`.
+    pub(crate) fn commit_copy(&mut self, vnode: VnodeId, key: &[u8]) {
+        self.commit();
+        let hash = self.store.seed().hash_key(key);
+        let start = self.read_vnode(vnode).and_then(|keys| keys.find(hash, key)?.position());
+        if let (Some(log), Some(start)) = (self.store.log(), start) {
+            log.mark_as_copy(vnode, start);
+        }
+    }
+
     /// Appends frames that may span lanes, after the prewritten one. A power cut may lose more of
     /// one lane than of another: see [`Store::is_one_lane`].
     #[cold]

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
+use crate::compaction::CompactionStep;
+use crate::log::CommitPoint;
 use crate::log::frame::FrameKind as Frame;
 use crate::log::position::LogPosition;
 use crate::log::prewrite::uncopied_size_min;
@@ -164,4 +166,30 @@ fn long_strings_of_one_transaction_survive_compaction_and_a_crash() {
         StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state()[&names[1]],
         state[&names[1]]
     );
+}
+
+#[test]
+fn unwritten_copy_leaves_its_key_readable_and_an_unwritten_change_does_not() {
+    for (members, is_off_lock) in [(2, false), (400, false), (400, true)] {
+        let (disk, key, vnode) = (SimDisk::default(), b"set", vnode_of(b"set"));
+        let mut rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
+        add(&rig, key, 0..members);
+        rig.log.roll().unwrap();
+        disk.fail_writes(true);
+        if is_off_lock {
+            assert!(rig.store.move_as_one_frame(vnode, key).is_some());
+        } else {
+            assert!(rig.shared.request());
+            while matches!(rig.compactor.step(), CompactionStep::Progress { .. }) {}
+        }
+        assert!(rig.log.sync().is_err(), "the copy waits");
+        let is_readable = || {
+            let mut commit = CommitPoint::default();
+            rig.log.extend_commit_to_key(vnode, key, &mut commit);
+            rig.log.write_out(&commit).is_ok()
+        };
+        assert!(is_readable(), "{members} members");
+        add(&rig, key, members..members + 1);
+        assert!(!is_readable(), "{members} members");
+    }
 }

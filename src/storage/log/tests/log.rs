@@ -398,17 +398,17 @@ fn frames_that_the_disk_refuses_are_read_from_memory() {
 fn full_disk_is_detected_before_a_write_fails() {
     let disk = SimDisk::default();
     let log = started(&disk, FsyncPolicy::Everysec);
-    assert_eq!(log.reserved_space(0), 1_000 - SEGMENT_HEADER_SIZE as u64);
+    assert_eq!(log.core.lanes[0].reserved_space(), 1_000 - SEGMENT_HEADER_SIZE as u64);
     disk.set_space(Some(100));
     // A background thread, which may lag, preallocates the next segment when this one is half full.
-    while log.reserved_space(0) >= 1_000 / 2 {
+    while log.core.lanes[0].reserved_space() >= 1_000 / 2 {
         put(&log, 0, b"0123456789").expect("there is room for it");
     }
     eventually("refused", || log.write_error().is_some());
     assert_eq!(log.write_error().unwrap(), "No space left on device");
     assert_eq!(log.health().write_error.unwrap(), "No space left on device");
     assert_eq!(log.health().failed_writes, 0);
-    assert!(log.reserved_space(0) > 100, "what is under way still fits");
+    assert!(log.core.lanes[0].reserved_space() > 100, "what is under way still fits");
     put(&log, 0, b"under way").unwrap();
     disk.set_space(None);
     eventually("room again", || log.write_error().is_none());
@@ -425,6 +425,16 @@ fn full_disk_is_detected_by_the_writer_without_the_maintenance_thread() {
     put(&log, 0, &[1; 750]).unwrap();
     assert_eq!(log.write_error().as_deref(), Some("No space left on device"));
     put(&log, 0, b"under way").unwrap();
+}
+
+#[test]
+fn closed_log_keeps_its_reserved_space_for_the_next_start() {
+    let disk = SimDisk::default();
+    let log = started(&disk, FsyncPolicy::No);
+    put(&log, 0, b"before").unwrap();
+    log.close().unwrap();
+    disk.set_space(Some(0));
+    put(&started(&disk, FsyncPolicy::No), 0, b"after").unwrap();
 }
 
 #[test]
