@@ -5,6 +5,7 @@ use fastrand::Rng;
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::permits;
 
 const ROUNDS: usize = 300;
 
@@ -179,6 +180,8 @@ fn statistics(client: &mut Client) -> Vec<String> {
 
 #[test]
 fn runs_match_routed_requests_in_replies_data_and_statistics() {
+    // Statistics are per node, so a failover of a starved coordinator would change them.
+    let _machine = permits::exclusive();
     let unlimited = [(1, 1, 1, "0"), (3, 1, 1, "0"), (3, 1, 2, "0"), (3, 2, 2, "0")];
     for (nodes, r, w, limit) in unlimited.into_iter().chain([(1, 1, 1, "1gb"), (3, 1, 2, "1gb")]) {
         let args = format!("--maxmemory {limit}");
@@ -206,6 +209,14 @@ fn runs_match_routed_requests_in_replies_data_and_statistics() {
         }
         assert_eq!(statistics(&mut fast), statistics(&mut general), "{nodes} nodes, W={w}");
     }
+}
+
+#[test]
+fn pipelined_quorum_reads_of_one_key_count_one_lookup_each() {
+    let cluster = Cluster::with(Options::new(3, 3, 2, 2).together());
+    cluster.client(1).pipeline((0..10).map(|_| vec!["GET", "missing"])).expect("answers");
+    let misses = |node| cluster.client(node).info("stats", "keyspace_misses").expect("INFO");
+    assert_eq!((1..=3).map(|node| misses(node).parse::<u64>().unwrap()).sum::<u64>(), 10);
 }
 
 #[test]

@@ -218,7 +218,8 @@ impl QuorumCoordinator {
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         let writes = request.writes();
-        let is_deferred = writes && reply_to.is_whole_request();
+        let is_deferred =
+            writes && (reply_to.is_whole_request() || matches!(reply_to, ReplyTo::Blocked { .. }));
         match writes {
             true => self.metrics.quorum_prechecks.bump(),
             false => self.metrics.quorum_reads.bump(),
@@ -422,7 +423,9 @@ impl QuorumCoordinator {
                     operation.position.has_reread = true;
                     let QuorumTask { machine, work, reply, absent, .. } = &mut *operation;
                     let read = |batch: &mut Batch| self.read_keys(batch, work, reply, absent);
+                    let hit_stats = batch.hit_stats;
                     let seen = self.engine.run_loading_blocking(batch, read).ok().flatten();
+                    batch.hit_stats = hit_stats;
                     let seen = seen.unwrap_or_else(|| machine.snapshots().clone());
                     machine.on_reread(seen, &mut effects);
                 }

@@ -34,6 +34,7 @@ impl QuorumCoordinator {
             if self.engine.store.is_script_running() && self.local.is_behind_script(task) {
                 return locked_out();
             }
+            let hit_stats = batch.hit_stats;
             let outcome = match self.digest_read_peer(task, &plan) {
                 Some(peer) => self.begin_digest_read(batch, task, &plan, peer, out, reply_to)?,
                 None => {
@@ -44,7 +45,11 @@ impl QuorumCoordinator {
             if self.engine.store.has_eviction_limit() && !request.writes() {
                 self.check_at_slow_coordinator(batch, task);
             }
-            return Ok(outcome.unwrap_or_else(|to| self.begin_quorum(batch, task, &plan, to)));
+            return Ok(outcome.unwrap_or_else(|to| {
+                // It reads the keys again.
+                batch.hit_stats = hit_stats;
+                self.begin_quorum(batch, task, &plan, to)
+            }));
         }
         let admitted =
             AdmittedRequest::new(task, RequestForm::Unknown, (plan.effective.w, plan.contract_w));
