@@ -4,7 +4,7 @@
 
 FOLDER holds `stages`, and `waits`: the time that end-to-end tests were queued for a permit, which
 is subtracted. The durations of all tests are written to `tests` there. Cargo's result lines are
-held back so that they end the output, after the start of each panic message. The exit status
+held back so that only the start of each panic message follows them. The exit status
 is 1 if no test ran.
 """
 
@@ -58,7 +58,7 @@ def main() -> int:
     print("== the time of each stage")
     print((folder / "stages").read_text(), end="")
     print(f"{time.monotonic() - start:6.0f} s  cargo test\n")
-    print("\n".join([line for panic in panics for line in panic] + results))
+    print("\n".join(results + [line for panic in panics for line in panic]))
     if test_count == 0:
         print("test.sh: no test ran", file=sys.stderr)
     return int(test_count == 0)

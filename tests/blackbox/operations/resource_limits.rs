@@ -32,6 +32,11 @@ fn connect(cluster: &Cluster, most: usize) -> (Vec<Client>, Option<Value>) {
 #[test]
 fn maxclients_reserves_descriptors_for_wal_and_peers() {
     let cluster = Cluster::with(Options::new(3, 3, 1, 3).fd_limit(64, 128));
+    let mut first = cluster.client(1);
+    until("the connections of the start are closed", SOON, || {
+        let count = first.info("clients", "connected_clients").expect("INFO");
+        if count == "1" { Ok(()) } else { Err(count) }
+    });
     let (mut clients, rejection) = connect(&cluster, 128);
     let full = Value::Error("ERR max number of clients reached".to_owned());
     assert_eq!(rejection, Some(full.clone()));
