@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     /// Switches off the machine of a stopped node. Its disk forgets which space was reserved.
-    pub(crate) fn power_off(&self, node: usize) {
+    pub(crate) fn power_off(&mut self, node: usize) {
         self.hosts.testbed.cut_power(node, &mut fastrand::Rng::new());
     }
 

@@ -146,3 +146,16 @@ fn waitaof_counts_nodes_that_synced_the_writes() {
     cluster.restart(3);
     assert_eq!(client.receive().expect("it is there again"), pair(1, 2));
 }
+
+#[test]
+fn slowlog_lists_a_pop_after_a_quorum_round_once() {
+    let cluster = Cluster::start(3, 3, 2, 2);
+    for node in 1..=3 {
+        let mut client = cluster.client(node);
+        for words in ["CONFIG SET slowlog-log-slower-than 0", "RPUSH jobs a", "BLPOP jobs 0"] {
+            run(&mut client, words);
+        }
+        let logged = run(&mut client, "SLOWLOG GET -1").text();
+        assert_eq!(logged.matches("BLPOP").count(), 1, "n{node}: {logged}");
+    }
+}
