@@ -430,7 +430,10 @@ impl Entry {
     /// only their changes. The difference between two digests is then known without hashing every
     /// element, provided that the digest [is still relative](Self::has_relative_digest).
     pub fn start_relative_digest(&mut self, seed: HashSeed, key_hash: u64) {
-        if let [collection] = &mut self.collections[..] {
+        // The last element is often removed, which would end it.
+        if let [collection] = &mut self.collections[..]
+            && collection.len() > 1
+        {
             collection.start_relative_digest(TermHasher { seed, key_hash });
         }
     }

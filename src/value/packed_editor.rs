@@ -1,9 +1,9 @@
 //! Changes a [packed entry](super::packed_entry) without decoding it, for a local write or a peer's
 //! delta.
 //!
-//! It works on a copy of the leaf, so it can decline at any point: at a register, a new author, or
-//! a collection that becomes empty or large. The [editor](super::editor) or the merge then takes
-//! over.
+//! It works on a copy of the leaf, so it can decline at any point: at concurrent values, a new
+//! author, or a collection that becomes empty or large. The [editor](super::editor) or the merge
+//! then takes over.
 //!
 //! Invariant: the entry, its digest and the decoded record equal theirs.
 
@@ -17,6 +17,7 @@ use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::unlikely;
 use kvorum_causality::context::CountedDot;
 
+use super::collection::cell::register_of;
 use super::collection::leaf::{Cell, CellUpdate, ElementName, Leaf, LeafContext};
 use super::compact_delta::CompactDeltaRef;
 use super::compressed::{PackedBytes, pack};
@@ -24,10 +25,11 @@ use super::digest::TermHasher;
 use super::element::{BASIC_NAME_SIZE, FIRST_STEP, list_name};
 use super::entry::{KeyMeta, SMALL_LEN_MAX, SMALL_SIZE_MAX};
 use super::fragment::Fragment;
-use super::mutation::{Edit, Mutation};
+use super::mutation::{Amount, Edit, Mutation};
 use super::packed_entry::PackedEntry;
 use super::packed_fragment::PackedFragment;
 use super::record::Record;
+use super::register::Sibling;
 use super::view::ValueKind;
 
 /// The buffers of a [`PackedEditor`], which are reused.
@@ -87,12 +89,10 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     ) -> Option<Self> {
         let last = entry.component_of(dot.actor)?;
         buffers.actors.clear();
-        let mut is_known = false;
         for actor in entry.actors() {
             buffers.actors.push(actor);
-            is_known |= actor == dot.actor;
         }
-        if !is_known || last.0.dot.hlc >= dot.hlc || entry.meta.kind == ValueKind::Stream {
+        if last.0.dot.hlc >= dot.hlc || entry.meta.kind == ValueKind::Stream {
             return None;
         }
         buffers.leaf.refill(entry.leaf, entry.count);
@@ -118,7 +118,8 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     ) -> Option<()> {
         let is_due = |at: Option<UnixMs>| at.is_some_and(|at| at <= now);
         let (n, mut next) = (self.last.0.n.saturating_add(1), dot);
-        let is_compact = matches!(mutation, Mutation::Edit(edits) if edits.single().is_some());
+        let is_compact = matches!(mutation, Mutation::Edit(edits)
+            if !matches!(edits.single(), None | Some(Edit::Add { .. })));
         let mut record = match out {
             None => RecordForm::None,
             Some(out) if is_compact => RecordForm::Compact(out),
@@ -173,6 +174,9 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
                 (self.find(name)?, &name[..], Some(value))
             }
             Edit::Remove { name } => (self.find(name)?, &name[..], None),
+            Edit::Add { name, amount } => {
+                return self.add(name, *amount, dot, record).map(|()| true);
+            }
             Edit::PushLeft(value) | Edit::PushRight(value) => {
                 let (at, step) = self.push_position(matches!(edit, Edit::PushLeft(_)))?;
                 *derived = list_name(step, dot);
@@ -217,6 +221,53 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         Some(new.is_some())
     }
 
+    /// Increments a counter.
+    fn add(
+        &mut self,
+        name: &[u8],
+        amount: Amount,
+        dot: Dot,
+        record: &mut RecordForm<'_>,
+    ) -> Option<()> {
+        let (base, bytes) = self.change_counter(name, dot, |counter| {
+            counter.add(dot, amount);
+            Some(())
+        })?;
+        if let RecordForm::Fragment(_) = record {
+            let PackedBuffers { leaf, fragment, .. } = &mut *self.buffers;
+            fragment.add((self.meta.kind, name), Some(base), &leaf.bytes[bytes], false);
+        }
+        Some(())
+    }
+
+    /// Changes a counter that has one base, and increments only by the author of `dot`. A fragment
+    /// carries all of such a counter. Returns the dot of the base, and the element's new bytes.
+    #[inline(never)] // Common requests skip it.
+    fn change_counter(
+        &mut self,
+        name: &[u8],
+        dot: Dot,
+        change: impl FnOnce(&mut Sibling) -> Option<()>,
+    ) -> Option<(Dot, Range<usize>)> {
+        let (kind, PackedBuffers { leaf, actors, .. }) = (self.meta.kind, &mut *self.buffers);
+        let context = LeafContext { kind, actors };
+        let at = (!kind.is_ordered_by_name()).then(|| leaf.view().find(kind, name))??;
+        let item = leaf.item(context, at);
+        let (mut register, end) = (register_of(&item.cell), item.end);
+        let (base, old) = register.as_simple_counter()?;
+        if old.actor != dot.actor || base == self.meta.dot {
+            return None;
+        }
+        change(register.winner_mut()?)?;
+        let rest = leaf.bytes.len() - end;
+        leaf.write(context, at, end, name, &CellUpdate::Register(register));
+        if let Some(hasher) = self.hasher {
+            let term = |dot| hasher.element_increment(kind, name, base, dot);
+            self.digest = self.digest.minus(term(old.dot())).plus(term(dot));
+        }
+        (leaf.bytes.len() <= SMALL_SIZE_MAX).then(|| (base, at..leaf.bytes.len() - rest))
+    }
+
     /// Merges a delta that is its author's next write, and has seen the values that it meets.
     pub fn merge(&mut self, record: &Record<'_>) -> Option<()> {
         let delta = match record {
@@ -253,20 +304,33 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
             (&[meta], true) if meta.kind == kind && is_new(meta.dot) => self.set_meta(meta),
             _ => return None,
         }
-        let mut replace = |name: &[u8], new: Option<(Dot, PackedBytes<'_>)>| {
-            self.replace(name, new).is_some_and(|old| old.is_none_or(|old| seen.contains(old)))
+        let mut merge = |name: &[u8], cell: Option<&Cell<'_>>| {
+            let new = match cell {
+                None => None,
+                Some(&Cell::Single { dot, value, expire_at: None }) if is_new(dot) => {
+                    Some((dot, value))
+                }
+                Some(cell) => {
+                    let (base, new) = register_of(cell)
+                        .as_simple_counter()
+                        .filter(|(_, new)| is_new(new.dot()))?;
+                    let take =
+                        |ours: &mut Sibling| (ours.dot == base).then(|| ours.increments[0] = new);
+                    return self.change_counter(name, new.dot(), take).map(drop);
+                }
+            };
+            self.replace(name, new)?.is_none_or(|old| seen.contains(old)).then_some(())
         };
         let mut is_merged = true;
         for written in &part.collections {
             written.for_each_cell(|name, cell| {
-                is_merged = is_merged
-                    && written.kind() == kind
-                    && matches!(*cell, Cell::Single { dot, value, expire_at: None }
-                        if is_new(dot) && replace(name, Some((dot, value))));
+                is_merged =
+                    is_merged && written.kind() == kind && merge(name, Some(cell)).is_some();
             });
         }
         let mut removed = fragment.removed().iter();
-        is_merged = is_merged && removed.all(|(of, name)| *of == kind && replace(name, None));
+        is_merged =
+            is_merged && removed.all(|(of, name)| *of == kind && merge(name, None).is_some());
         self.last.0 = CountedDot { dot, n: fragment.n() };
         is_merged.then_some(())
     }
@@ -346,6 +410,7 @@ fn write(
 ) -> Option<()> {
     let new = match new {
         Some((_, value)) if name.len() + value.bytes.len() > SMALL_SIZE_MAX => return None,
+        Some((dot, _)) if !context.actors.contains(&dot.actor) => return None,
         Some((dot, value)) => CellUpdate::Single { dot, value, expire_at: None },
         None => old.map(|_| CellUpdate::Remove)?,
     };

@@ -279,6 +279,16 @@ impl Register {
         }
     }
 
+    /// The dot of its base and its increment, if it has one of each and does not expire.
+    pub(super) fn as_simple_counter(&self) -> Option<(Dot, Increment)> {
+        match &self.siblings[..] {
+            [Sibling { dot, increments, expire_at: None, .. }] if increments.len() == 1 => {
+                Some((*dot, increments[0]))
+            }
+            _ => None,
+        }
+    }
+
     /// The concurrent values, sorted by dot.
     pub fn siblings(&self) -> &[Sibling] {
         &self.siblings

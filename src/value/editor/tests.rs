@@ -178,6 +178,29 @@ fn compare(shape: (ValueKind, u16), mut rng: Rng, accepted: &mut [usize; 4]) {
     }
 }
 
+#[test]
+fn counter_of_one_author_is_incremented_and_merged_in_place() {
+    for kind in [ValueKind::Hash, ValueKind::Zset] {
+        let add =
+            Mutation::edit_one(kind, Edit::Add { name: b"n".into(), amount: Amount::Int(50) });
+        let mut entry = Entry::new();
+        for now in (1..9).map(UnixMs) {
+            let (dot, before) = (Dot::new(Hlc::at(now), Actor(1)), entry.clone());
+            entry.apply(&add, dot, now).unwrap();
+            let (entries, write, mut bytes) =
+                ((&before, &entry), (kind, dot, true), BytesMut::new());
+            if !before.is_absent() {
+                assert!(is_same_in_place(entries, write, |it| it.apply(
+                    &add,
+                    (dot, now),
+                    Some(&mut bytes)
+                )));
+                assert!(is_same_in_place(entries, write, |it| it.merge(&decode(&bytes).unwrap().1)));
+            }
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
