@@ -124,7 +124,8 @@ impl<'a> MultiKeyCommand<'a> {
         let mut read = self.read_locked(batch, |it| shared.read_vnode(it), out, &mut seen);
         drop(shared);
         if read.is_err() && batch.loads_under_locks {
-            let Some(mut txn) = engine.store.write_set(&self.vnodes, exclusive_txn, batch.now)
+            let Some(mut txn) =
+                engine.store.write_set(self.vnodes.as_slice(), exclusive_txn, batch.now)
             else {
                 return locked_out();
             };
@@ -186,7 +187,9 @@ impl<'a> MultiKeyCommand<'a> {
         let _touch = self.request.touch_guard();
         batch.records.clear();
         batch.records.is_txn = true;
-        let Some(mut txn) = engine.store.write_set(&self.vnodes, exclusive_txn, batch.now) else {
+        let Some(mut txn) =
+            engine.store.write_set(self.vnodes.as_slice(), exclusive_txn, batch.now)
+        else {
             return locked_out();
         };
         let (cold, size) =

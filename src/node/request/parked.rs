@@ -392,12 +392,12 @@ impl LocalExecutor {
     pub(super) fn busy_script_for(&self, request: &Request<'_>) -> Option<BusyStatus> {
         match self.parked.is_idle() {
             true => None,
-            false => self.busy_script_among(request.spec, keys_of(request)),
+            false => self.find_busy_script(request),
         }
     }
 
     fn busy_script_for_parked(&self, parked: &ParkedRequest) -> Option<BusyStatus> {
-        parked.request.with(|it| self.busy_script_among(it.spec, keys_of(it)))
+        parked.request.with(|it| self.find_busy_script(it))
     }
 }
 

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Invariants: no partial transaction is visible, either to readers or after a crash. Transactions
-//! cannot deadlock: each takes its locks in vnode order, or else no other runs concurrently.
+//! cannot deadlock: all wait for locks in vnode order, or else only the holder of the
+//! [turn](super::vnode_set) waits while it has any.
 
 use std::cell::{OnceCell, RefCell};
 use std::io;
@@ -183,21 +184,15 @@ impl Store {
         self.txn_prewritten(vnodes, now, None, act)
     }
 
-    /// The same, but calls `if_busy` instead if a [busy script](super::lock_wait) holds a vnode.
-    pub fn txn_unless_busy<T>(
-        &self,
-        vnodes: &[VnodeId],
-        now: UnixMs,
-        if_busy: impl FnOnce() -> T,
-        act: impl FnOnce(&mut TxnGuard<'_>) -> T,
-    ) -> T {
+    /// Begins such a transaction. `None` if a [busy script](super::lock_wait) holds a vnode.
+    pub fn txn_unless_busy(&self, vnodes: &[VnodeId], now: UnixMs) -> Option<TxnGuard<'_>> {
         assert!(vnodes.is_sorted_by(|a, b| a < b), "locks are taken in order");
         let mut locked = Vec::with_capacity(vnodes.len());
         for &vnode in vnodes {
-            let Some(table) = self.table_to_write_unless_busy(vnode) else { return if_busy() };
+            let table = self.table_to_write_unless_busy(vnode)?;
             locked.push(LockedVnode { vnode, table, now: self.clamp_now(now), state: None });
         }
-        act(&mut TxnGuard::new(self, locked, now, None))
+        Some(TxnGuard::new(self, locked, now, None))
     }
 
     /// Runs a transaction whose first State frame may have been prewritten.
@@ -365,7 +360,7 @@ impl<'a> TxnGuard<'a> {
         vnodes
     }
 
-    /// Locks one more vnode, out of order. Only safe where one transaction runs at a time, since
+    /// Locks one more vnode, out of order. Only the holder of the [turn](super::vnode_set) may, since
     /// two could deadlock.
     pub fn lock_additional(&mut self, vnode: VnodeId) {
         self.locked.push(LockedVnode::lock(self.store, vnode, self.now));

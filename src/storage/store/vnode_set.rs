@@ -110,24 +110,21 @@ impl Store {
         Some(VnodeSetRead { store: self, vnodes, tables, now, missing })
     }
 
-    /// Begins a transaction on `vnodes`. It must lock no others. `None` if a busy script holds one.
+    /// Begins a transaction on `vnodes`, in ascending order. It must lock no others. `None` if a busy
+    /// script holds one.
     pub fn write_set(
         &self,
-        vnodes: &VnodeSet,
+        vnodes: &[VnodeId],
         turn: &Mutex<()>,
         now: UnixMs,
     ) -> Option<TxnGuard<'_>> {
         let tables = lock_set(
-            vnodes.as_slice(),
+            vnodes,
             turn,
             |it| self.map.try_write(it),
             |it| self.table_to_write_unless_busy(it),
         )?;
-        Some(TxnGuard::on_tables(
-            self,
-            vnodes.as_slice().iter().copied().zip(tables),
-            self.clamp_now(now),
-        ))
+        Some(TxnGuard::on_tables(self, vnodes.iter().copied().zip(tables), self.clamp_now(now)))
     }
 }
 

@@ -296,7 +296,7 @@ fn script_can_be_killed_through_any_node() {
 }
 
 #[test]
-fn endless_script_without_keys_holds_up_only_transactions() {
+fn endless_script_without_keys_holds_up_only_transactions_with_undeclared_keys() {
     for r in [1, 2] {
         let cluster = Cluster::with(
             Options::new(3, 3, r, 2).together().args("--vnodes 32 --busy-reply-threshold 100"),
@@ -307,12 +307,17 @@ fn endless_script_without_keys_holds_up_only_transactions() {
             looping.send(&["EVAL", "while true do end", "0"]).expect("it is sent");
             // One of these arrives before the script counts as long-running.
             until("a transaction gets BUSY", WITHIN, || {
-                let replies = waiting.pipeline([vec!["MULTI"], vec!["INCR", "n"], vec!["EXEC"]]);
+                let replies = waiting.pipeline([vec!["MULTI"], vec!["DBSIZE"], vec!["EXEC"]]);
                 let reply = replies.expect("answers").remove(2).text();
                 let refusal = "EXECABORT Transaction discarded because of: BUSY ";
                 if reply.contains(refusal) { Ok(()) } else { Err(reply) }
             });
             assert_eq!(other.run("GET free").expect("an answer"), Value::Nil, "R={r}, n{node}");
+            let declared = [vec!["MULTI"], vec!["MSET", "b", "1", "c", "1"], vec!["EXEC"]];
+            assert_eq!(
+                other.pipeline(declared).expect("answers")[2],
+                Value::Array(vec![Value::ok()])
+            );
             assert_eq!(other.run("SCRIPT KILL").expect("an answer"), Value::ok());
             assert!(looping.receive().expect("an answer").text().contains("Script killed"));
         }
@@ -486,4 +491,34 @@ fn replies_and_messages_within_a_script_are_limited() {
         let reply = reply.expect("an answer").text();
         assert!(reply.contains(&format!("not enough memory for the {what}")), "{body}: {reply}");
     }
+}
+
+/// Scripts lock the accounts in any order, while transactions and the replicas' merges run beside them.
+#[test]
+fn parallel_transactions_and_scripts_on_undeclared_keys_stay_atomic() {
+    const TRANSFER: &str = "redis.call('DECR', ARGV[1]) redis.call('INCR', ARGV[2])";
+    const SUM: &str =
+        "local sum = 0 for i = 0, 7 do sum = sum + (redis.call('GET', i) or 0) end return sum";
+    let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args("--threads 8"));
+    std::thread::scope(|scope| {
+        for seed in 0..8 {
+            scope.spawn(move || {
+                let (mut client, mut rng) =
+                    (cluster.client(1 + seed / 6), fastrand::Rng::with_seed(seed as u64));
+                for _ in 0..200 {
+                    let [from, to] = &[(); 2].map(|()| rng.u8(..8).to_string());
+                    let mut requests = match rng.bool() {
+                        true => vec![vec!["EVAL", TRANSFER, "0", from, to]],
+                        false => {
+                            vec![vec!["MULTI"], vec!["DECR", from], vec!["INCR", to], vec!["EXEC"]]
+                        }
+                    };
+                    requests.push(vec!["EVAL", SUM, "0"]);
+                    let replies = client.pipeline(requests).expect("answers");
+                    assert!(replies.iter().all(|it| it.error_code().is_none()), "{replies:?}");
+                    assert_eq!(replies.last(), Some(&Value::Integer(0)));
+                }
+            });
+        }
+    });
 }

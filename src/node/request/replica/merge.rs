@@ -15,6 +15,7 @@ use kvorum_runtime::task::block_in_place;
 use kvorum_storage::log::prewrite::PrewrittenFrame;
 use kvorum_storage::store::merge::MergeOutcome;
 use kvorum_storage::store::off_lock_write::{self, KeySnapshot};
+use kvorum_storage::store::txn::TxnGuard;
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::record::{self, LARGE_RECORD_SIZE, Record};
 
@@ -310,8 +311,7 @@ impl ReplicaReceiver {
         let off_lock = if is_long { self.merge_off_lock(batch, records) } else { None };
         // The old value is dropped after the locks are released, so that no request waits for that.
         let (before, mut premerged) = off_lock.unzip();
-        let _one = self.local.lock_exclusive_if_multi(&vnodes);
-        store.txn_prewritten(&vnodes, batch.now, prewritten, |txn| {
+        let mut merge = |txn: &mut TxnGuard<'_>| {
             let mut all = MergeOutcome::Done;
             for (nth, one) in records.iter().enumerate() {
                 let mut keys =
@@ -338,6 +338,13 @@ impl ReplicaReceiver {
                 }
             }
             Ok(all)
-        })
+        };
+        if prewritten.is_none()
+            && let Some(mut txn) = store.write_set(&vnodes, &self.local.exclusive_txn, batch.now)
+        {
+            return merge(&mut txn);
+        }
+        let _one = self.local.lock_exclusive_if_multi(&vnodes);
+        store.txn_prewritten(&vnodes, batch.now, prewritten, merge)
     }
 }

@@ -12,14 +12,14 @@ use std::time::Duration;
 use crate::common::batch::{Batch, TakeReplyTo};
 use crate::common::reply_queue::ReplyQueue;
 use crate::common::script_cache::{PeerLookup, PeerReplies};
-use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
+use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error};
 use crate::request::forward::Forwarder;
 use crate::request::local::LocalExecutor;
 use crate::request::router::Router;
 use kvorum_base::id::VnodeId;
+use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::{AtomicCommand, FanOutCommand};
-use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_command::txn::specs;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::Mutex;
@@ -27,6 +27,8 @@ use kvorum_runtime::task::spawn;
 use kvorum_runtime::time::{Instant, sleep};
 use kvorum_storage::store::lock_wait::BusyVnodes;
 
+use super::TxnBody;
+use super::declared_keys::declares_all_keys;
 use super::script::Scripting;
 use crate::request::run_detached;
 
@@ -172,6 +174,13 @@ impl BusyScripts {
     }
 }
 
+/// Whether a request is a transaction that may lock undeclared keys, or has none. A quorum round of
+/// the latter reads vnode 0.
+fn needs_turn(request: &Request<'_>) -> bool {
+    matches!(request.spec.run, ExecKind::Atomic(_))
+        && (keys_of(request).next().is_none() || !declares_all_keys(request, &TxnBody::Request))
+}
+
 /// Whether a request runs a script, or the code of a library.
 pub(in crate::request) fn is_script(request: &Request<'_>) -> bool {
     match request.spec.run {
@@ -275,22 +284,18 @@ impl LocalExecutor {
         let (VnodeRequest { request, vnode }, store) = (task, &self.engine.store);
         let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
         self.busy_script_for(request).is_some()
-            || is_txn
-                && (store.lock_unless_busy(&self.exclusive_txn).is_none() || store.is_busy(vnode))
+            || needs_turn(request) && store.lock_unless_busy(&self.exclusive_txn).is_none()
+            || is_txn && store.is_busy(vnode)
             || self.engine.any_vnode(request, vnode, |vnode| store.is_busy(vnode))
     }
 
-    /// The long-running script that a request for these keys must wait for, if any.
-    pub(in crate::request) fn busy_script_among<'k>(
-        &self,
-        spec: &Spec,
-        keys: impl Iterator<Item = &'k [u8]>,
-    ) -> Option<BusyStatus> {
-        let mut keys = keys.peekable();
+    /// The long-running script that a request must wait for, if any.
+    pub(in crate::request) fn find_busy_script(&self, request: &Request<'_>) -> Option<BusyStatus> {
+        let (spec, mut keys) = (request.spec, keys_of(request).peekable());
         let has_all_keys =
             matches!(spec.run, ExecKind::Atomic(AtomicCommand::One)) && keys.peek().is_none();
-        if has_all_keys || self.role.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
-            // Transactions run one at a time, even those that have locked no vnode.
+        if has_all_keys || self.role.is_together() && needs_turn(request) {
+            // A script has the turn even if it has locked no vnode.
             return self.scripting.busy_scripts.find_script(|_| true);
         }
         let mut vnodes = keys.map(|key| self.role.vnode_of(key));

@@ -11,6 +11,7 @@
 
 pub(super) mod all_keys;
 pub mod busy_script;
+mod declared_keys;
 pub(super) mod function;
 pub mod function_library;
 mod function_repeat;
@@ -21,6 +22,7 @@ pub mod script;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use declared_keys::declares_all_keys;
 use script::ScriptArgs;
 use smallvec::SmallVec;
 
@@ -80,6 +82,7 @@ pub(super) const SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 4;
 
 /// The error for keys in several slots.
 pub(super) const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+const NOT_LOCKED_ERROR: &str = "CROSSSLOT a key is not among those locked by the transaction";
 const TOPOLOGY_AWAITED: &str =
     "TRYAGAIN this node does not have the cluster's topology yet, nothing was done";
 
@@ -92,8 +95,10 @@ pub(super) struct TxnExecutor<'r, 'u> {
     pub(super) executor: &'r LocalExecutor,
     /// The ring of all its keys.
     ring: Ring,
-    /// Whether this node coordinates the whole ring and no other transaction runs on it.
+    /// Whether this node coordinates the whole ring.
     pub(super) owns_ring: bool,
+    /// Whether it has declared all its keys, and so runs without the turn.
+    is_parallel: bool,
     /// The quorum with which it was admitted.
     quorum: Quorum,
     loaded: LoadedValues,
@@ -386,7 +391,9 @@ impl LocalTxn<'_> {
         };
         let _running = (is_script || self.has_script()).then(|| engine.store.enter_script());
         // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
-        let _one = match owns_ring && ring.is_none() {
+        let has_turns = owns_ring && ring.is_none();
+        let is_parallel = has_turns && declares_all_keys(request, body);
+        let _turn = match has_turns && !is_parallel {
             true => Some(
                 engine.store.lock_unless_busy(&executor.exclusive_txn).ok_or_else(ColdKeys::new)?,
             ),
@@ -395,7 +402,7 @@ impl LocalTxn<'_> {
         let (mut undeclared, mut may_be_long, mut read_commit) = (Vec::new(), false, None);
         let has_fault =
             batch.holding.is_none() && engine.log.as_ref().is_some_and(|log| log.has_fault());
-        engine.store.txn_unless_busy(vnodes, now, locked_out, |txn| {
+        let run = |txn: &mut TxnGuard<'_>| {
             executor.require_unlocked(|| match body {
                 TxnBody::Request => wanted_slots(request),
                 _ => SlotSet::Some(keys.iter().map(|one| one.slot).collect()),
@@ -413,6 +420,7 @@ impl LocalTxn<'_> {
                 executor,
                 ring,
                 owns_ring,
+                is_parallel,
                 quorum,
                 loaded: LoadedValues::default(),
                 capacity_error,
@@ -441,7 +449,13 @@ impl LocalTxn<'_> {
             may_be_long = running.may_be_long;
             read_commit = running.read_commit.take().filter(|_| !running.has_written());
             Ok(())
-        })?;
+        };
+        let mut locked = match is_parallel {
+            true => engine.store.write_set(vnodes, &executor.exclusive_txn, now),
+            false => engine.store.txn_unless_busy(vnodes, now),
+        };
+        locked.as_mut().map_or_else(locked_out, run)?;
+        drop(locked);
         if unlikely!(may_be_long) {
             executor.refresh_clocks(batch);
         }
@@ -729,6 +743,9 @@ impl TxnExecutor<'_, '_> {
 
     /// Locks further vnodes, in a transaction that may lock any.
     pub(super) fn lock_more(&mut self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+        if self.is_parallel {
+            return Err(NOT_LOCKED_ERROR);
+        }
         let all: SmallVec<[VnodeId; 4]> = self.txn.vnodes().chain(vnodes.iter().copied()).collect();
         if !self.executor.can_change_atomically(&all) {
             return Err(CROSS_LANE_ERROR);
@@ -880,7 +897,7 @@ impl TxnExecutor<'_, '_> {
         for mutation @ &(key, ..) in mutations {
             let Some(mut keys) = self.txn.write_key(key) else {
                 out.bytes.truncate(mark);
-                return out.error("CROSSSLOT a key is not among those locked by the transaction");
+                return out.error(NOT_LOCKED_ERROR);
             };
             if let Err(error) = self.write.apply(&mut keys, mutation, previous_key.replace(key)) {
                 return replace_reply(out, mark, error);
