@@ -120,6 +120,9 @@ struct OutboxQueue {
     /// Since when only coalesced changes are queued, and how long they may wait.
     coalescing_since: Option<Instant>,
     coalesce_delay: Duration,
+    /// When the writer's timer fires. It outlives the changes that it was set for, so that later ones
+    /// need not wake the writer.
+    timer: Option<Instant>,
     /// Counts of the runs appended, taken by the writer, and sent.
     runs: RunCounters,
 }
@@ -130,6 +133,8 @@ struct RunCounters {
     appended: u64,
     taken: u64,
     sent: u64,
+    /// See [`Outbox::urgent_runs`].
+    urgent: u64,
     /// Whether a task is waiting for runs to be sent.
     has_waiter: bool,
 }
@@ -144,10 +149,10 @@ impl OutboxQueue {
         self.stream.as_ref().is_some_and(|stream| stream.queued_bytes() < COALESCE_SIZE_MAX)
     }
 
-    /// The remaining delay, if only coalesced changes are queued.
-    fn coalesce_time_left(&self) -> Option<Duration> {
+    /// The end of the delay, if only coalesced changes are queued.
+    fn coalesce_deadline(&self) -> Option<Instant> {
         let since = self.coalescing_since.filter(|_| self.closed.is_none())?;
-        self.coalesce_delay.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
+        Some(since + self.coalesce_delay).filter(|&end| end > Instant::now())
     }
 
     /// Publishes the queue depth, for backpressure.
@@ -198,8 +203,8 @@ pub(super) enum OutboxPoll {
     Frames,
     /// Nothing; sleep until woken.
     Empty,
-    /// Nothing yet; sleep until woken, at most this long.
-    Delayed(Duration),
+    /// Nothing yet; sleep until woken, at most until then.
+    Delayed(Instant),
     /// Closed and drained.
     Closed,
 }
@@ -219,6 +224,7 @@ impl Outbox {
             oversize: 0,
             coalescing_since: None,
             coalesce_delay: COALESCE_DELAY,
+            timer: None,
             runs: RunCounters::default(),
         };
         Outbox {
@@ -314,12 +320,13 @@ impl Outbox {
             return Ok(upto);
         }
         if may_wait && (was_coalescing || !has_pending) && queue.is_below_coalesce_size() {
-            if was_coalescing {
+            queue.coalescing_since.get_or_insert_with(Instant::now);
+            if was_coalescing || queue.timer.is_some() {
                 return Ok(upto);
             }
-            queue.coalescing_since = Some(Instant::now());
         } else {
             queue.coalescing_since = None;
+            queue.runs.urgent += 1;
         }
         self.wake(queue);
         Ok(upto)
@@ -519,19 +526,21 @@ impl Outbox {
         out.clear();
         let mut queue = self.queue.lock();
         let mut wait = None;
-        queue.runs.sent = queue.runs.taken;
+        (queue.runs.sent, queue.runs.urgent) = (queue.runs.taken, 0);
         if std::mem::take(&mut queue.runs.has_waiter) {
             self.sent.notify_waiters();
         }
         if queue.stream.as_ref().is_some_and(ReplicationStream::is_live) {
-            if let Some(left) = queue.coalesce_time_left() {
+            queue.timer.take_if(|due| *due <= Instant::now());
+            if let Some(deadline) = queue.coalesce_deadline() {
                 queue.is_writer_asleep = true;
-                return OutboxPoll::Delayed(left);
+                return OutboxPoll::Delayed(*queue.timer.get_or_insert(deadline));
             }
             queue.coalescing_since = None;
             queue.stream.iter_mut().for_each(|stream| stream.take(0, out));
             queue.runs.taken = queue.runs.appended;
         } else {
+            queue.timer = None;
             wait = queue.take_resend(out);
         }
         queue.update_queue_depth();
@@ -542,12 +551,12 @@ impl Outbox {
             return OutboxPoll::Closed;
         }
         queue.is_writer_asleep = true;
-        wait.map_or(OutboxPoll::Empty, OutboxPoll::Delayed)
+        wait.map(Instant::after).or(queue.timer).map_or(OutboxPoll::Empty, OutboxPoll::Delayed)
     }
 
-    /// For the writer: how many runs were appended so far.
-    pub(super) fn runs(&self) -> u64 {
-        self.queue.lock().runs.appended
+    /// For the writer: how many runs that are not coalesced were appended since it last took any.
+    pub(super) fn urgent_runs(&self) -> u64 {
+        self.queue.lock().runs.urgent
     }
 
     /// For the writer: waits until there is something to [`Outbox::take`].
@@ -695,7 +704,7 @@ mod tests {
         assert_eq!(outbox.take(&mut sent), OutboxPoll::Empty);
         outbox.append_coalesced(&rep(b"a"), 1).expect("open");
         assert!(!outbox.queue.lock().is_writer_asleep, "the writer must start its timer");
-        assert!(matches!(outbox.take(&mut sent), OutboxPoll::Delayed(left) if left <= hour));
+        assert!(matches!(outbox.take(&mut sent), OutboxPoll::Delayed(_)));
         outbox.append_coalesced(&rep(b"b"), 1).expect("open");
         assert!(outbox.queue.lock().is_writer_asleep, "and once is enough");
         outbox.append(&rep(b"c"), 1).expect("open");
@@ -703,7 +712,10 @@ mod tests {
         outbox.append_coalesced(&rep(b"d"), 1).expect("open");
         assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames);
         assert_eq!(sent.concat(), [b"a", b"b", b"c", b"d"].map(|one| rep(one)).concat());
+        assert!(matches!(outbox.take(&mut sent), OutboxPoll::Delayed(_)));
         outbox.append_coalesced(&rep(b"e"), 1).expect("open");
+        assert!(outbox.queue.lock().is_writer_asleep, "its timer still runs");
+        outbox.queue.lock().timer = Some(Instant::now());
         outbox.queue.lock().coalesce_delay = Duration::ZERO;
         assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames, "the delay has elapsed");
         assert_eq!(outbox.take(&mut sent), OutboxPoll::Empty);

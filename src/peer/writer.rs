@@ -1,14 +1,15 @@
 //! The sending half of a link: drains the outbox into the socket, with one write(2) per flush.
 
 use std::io::{self, IoSlice};
+use std::pin::pin;
 use std::time::Duration;
 
 use smallvec::SmallVec;
 use tokio::io::AsyncWriteExt;
 
 use kvorum_net::stream::StreamWriter;
-use kvorum_runtime::task::yield_now;
-use kvorum_runtime::time::{Instant, timeout};
+use kvorum_runtime::task::{yield_now, yield_to_queue};
+use kvorum_runtime::time::{Instant, sleep_until};
 
 use super::counters::PeerCounters;
 use super::frame::{self, EnvelopeSplitter, HEADER_SIZE};
@@ -29,6 +30,8 @@ pub async fn write_all(
     counters: &PeerCounters,
 ) -> io::Result<()> {
     let mut sending = SendBuffers::new();
+    // Setting a timer can cost a system call, so one is kept for as long as its deadline holds.
+    let (mut timer, mut due) = (pin!(sleep_until(Instant::now())), None);
     loop {
         match outbox.take(&mut sending) {
             OutboxPoll::Frames => {
@@ -42,9 +45,14 @@ pub async fn write_all(
             }
             // Rate-limited in favour of the receiver's clients, or coalescing changes that no
             // client waits for.
-            OutboxPoll::Delayed(wait) => {
-                if timeout(wait, outbox.wait_for_frames()).await.is_ok() {
-                    wait_for_batch(outbox).await;
+            OutboxPoll::Delayed(deadline) => {
+                if due.replace(deadline) != Some(deadline) {
+                    timer.set(sleep_until(deadline));
+                }
+                tokio::select! {
+                    biased;
+                    () = outbox.wait_for_frames() => wait_for_batch(outbox).await,
+                    () = &mut timer => due = None,
                 }
             }
             OutboxPoll::Closed => return Ok(()),
@@ -54,12 +62,14 @@ pub async fn write_all(
 
 /// Yields so that other runnable tasks can append first, and one write carries all their frames. A
 /// write costs both ends more than running dozens of requests, so the writer keeps yielding while
-/// frames keep coming.
+/// frames keep coming. For a lone request it does not poll the system for more.
 async fn wait_for_batch(outbox: &Outbox) {
-    let (started_at, mut before) = (Instant::now(), outbox.runs());
+    yield_to_queue().await;
+    let mut before = outbox.urgent_runs();
+    let Some(started_at) = (before > 1).then(Instant::now) else { return };
     loop {
         yield_now().await;
-        let runs = outbox.runs();
+        let runs = outbox.urgent_runs();
         if runs == before || started_at.elapsed() >= BATCH_DELAY_MAX {
             return;
         }

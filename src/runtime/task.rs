@@ -107,6 +107,21 @@ impl StarvationProbe {
     }
 }
 
+/// Moves the task to the back of this thread's run queue. `yield_now` first polls the
+/// system for new events, which costs more than the larger groups save.
+pub async fn yield_to_queue() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if has_yielded {
+            return Poll::Ready(());
+        }
+        has_yielded = true;
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 /// Lets other tasks run, and the runtime look for I/O.
 pub async fn yield_now() {
     if_simulated!(simulator::yield_now().await);

@@ -33,11 +33,10 @@ use kvorum_raft::log::Term;
 use kvorum_raft::state_machine::RaftTiming;
 use kvorum_runtime::host::cpu_wait_percent;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::task::{Task, consume_budget, spawn, spawn_blocking};
+use kvorum_runtime::task::{Task, consume_budget, spawn, spawn_blocking, yield_to_queue};
 use kvorum_runtime::time::{Instant, sleep, sleep_until};
 use kvorum_runtime::{error, info};
 use kvorum_storage::log::disk::is_disk_full;
-use kvorum_storage::log::group_commit::yield_to_queue;
 use kvorum_storage::store::point_in_time::PointInTime;
 use kvorum_value::record::LARGE_RECORD_SIZE;
 

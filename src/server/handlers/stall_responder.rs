@@ -22,9 +22,8 @@ use kvorum_command::table::resolve;
 use kvorum_net::stream::Stream;
 use kvorum_resp::reply::Reply;
 use kvorum_resp::scanner::RequestScanner;
-use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::task::{spawn, spawn_blocking, yield_to_queue};
 use kvorum_runtime::time::timeout;
-use kvorum_storage::log::group_commit::yield_to_queue;
 
 use super::{info, kv_diagnose, kv_status};
 

@@ -291,6 +291,13 @@ async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
+/// Whether `replies` are only those of a MULTI and its queued commands.
+fn is_multi_prelude(replies: &[u8]) -> bool {
+    const QUEUED: &[u8] = b"+QUEUED\r\n";
+    let queued = replies.strip_prefix(b"+OK\r\n").unwrap_or_default();
+    !queued.is_empty() && queued.chunks(QUEUED.len()).all(|reply| reply == QUEUED)
+}
+
 async fn idle_for(limit: Option<Duration>) {
     if let Some(limit) = limit {
         sleep(limit).await;
@@ -455,7 +462,13 @@ impl Session {
             let rest =
                 (self.buffer_size_max > KEEP_SIZE_MAX && input.is_empty() && out.bytes.is_empty())
                     .then_some(RELEASE_BUFFERS_AFTER);
-            let until = self.blocked.map_or(self.coalesces_until, |blocked| blocked.until);
+            let until = match self.blocked {
+                Some(blocked) => blocked.until,
+                // A timer costs a system call, and these are of no use without the reply of their EXEC.
+                None => self
+                    .coalesces_until
+                    .filter(|_| self.pending == 0 || !is_multi_prelude(&out.bytes)),
+            };
             let writes = !out.bytes.is_empty() && self.coalesces_until.is_none();
             let event = tokio::select! {
                 biased;

@@ -17,6 +17,7 @@ use std::task::{Poll, Waker};
 
 use kvorum_metrics::thread_slot::thread_slot;
 use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::yield_to_queue;
 
 /// Groups per log. Additional threads share groups.
 const GROUPS: usize = 16;
@@ -72,21 +73,6 @@ impl Drop for LeaderGuard<'_> {
         group.has_leader = false;
         group.waiting.drain(..).for_each(Waker::wake);
     }
-}
-
-/// Moves the task to the back of this thread's run queue. `yield_now` first polls the
-/// system for new events, which costs more than the larger groups save.
-pub async fn yield_to_queue() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if has_yielded {
-            return Poll::Ready(());
-        }
-        has_yielded = true;
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 #[cfg(test)]

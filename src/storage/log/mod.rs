@@ -18,7 +18,7 @@ pub mod disk;
 pub mod entries;
 mod file_calls;
 pub mod frame;
-pub mod group_commit;
+mod group_commit;
 pub(super) mod lane;
 pub mod position;
 pub mod prewrite;
