@@ -229,6 +229,7 @@ metrics! {
     Quorum {
         ShardedCounter forwarded: "Commands forwarded to another coordinator.",
         ShardedCounter forwarded_here: "Commands run here for another node's client.",
+        ShardedCounter early_replies: "Forwarded writes that were answered in one round trip.",
         Counter cross_shard_requests: "Requests of this node's clients with keys in several shards.",
         ShardedCounter quorum_reads: "Reads that asked other replicas.",
         ShardedCounter quorum_prechecks: "Writes that asked other replicas before they ran.",

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::common::reply_queue::ReplyBytes;
 use crate::access::script_denial::ScriptDenial;
 use crate::pubsub::monitor::SCRIPT_DENIAL;
 use crate::pubsub::monitor::SLOW_COMMAND;
@@ -66,8 +67,10 @@ struct LinkReader {
     reply: Reply,
     /// Whether this link's handshake announced that this node is not quorum-eligible.
     announced_lossy: bool,
-    /// Whether the batch must be acknowledged although it contains no write.
+    /// Whether the batch must be acknowledged at once, even if it contains no write.
     must_ack: bool,
+    /// Whether the peer's stream has no backlog that other messages could overtake.
+    is_stream_live: bool,
     /// Whether the rest of the link's messages must be ignored, and not acknowledged.
     is_void: bool,
     /// Partially received large records, in order.
@@ -160,6 +163,7 @@ impl PeerHandler for NodePeerHandler {
             reply: Reply::default(),
             announced_lossy: announced.is_lossy,
             must_ack: false,
+            is_stream_live: false,
             is_void: false,
             partial_records: VecDeque::new(),
             waiting: SharedWaitingRecords::default(),
@@ -298,10 +302,13 @@ impl PeerHandler for NodePeerHandler {
         let upto = messages.stream_seq();
         node.metrics.deltas_received.add(messages.change_count());
         let is_durable = !node.engine.is_ignoring_changes();
+        let may_delay_ack = !reader.must_ack && !reader.batch.early_replies.is_empty();
         let must_ack = std::mem::take(&mut reader.must_ack) || messages.change_count() > 0;
         let must_ack = must_ack && !reader.is_void;
         if must_ack && (is_durable || reader.announced_lossy) {
-            node.replication.acknowledge_to(index, upto, reader.batch.to(index));
+            let to = reader.batch.to(index);
+            node.replication.acknowledge_to(index, upto, to);
+            to.is_awaited |= !may_delay_ack;
         }
         // A peer that expects no durability from this node must not wait for it either.
         let waited = if is_durable || reader.announced_lossy { waited } else { Vec::new() };
@@ -481,6 +488,17 @@ impl Node {
                 self.cluster.routes.set_slow(peer, false);
                 self.executor.on_forward_reply(batch, peer, id, status, reply);
             }
+            Message::EarlyReply { id, reply } => {
+                self.cluster.routes.set_slow(peer, false);
+                let has_all_changes = reader.is_stream_live
+                    && !self.engine.is_ignoring_changes()
+                    && !self.replication.has_large_records_pending(std::iter::once(peer));
+                match has_all_changes {
+                    true => batch.early_replies.push((peer, id, ReplyBytes::from_slice(reply))),
+                    false => reader.must_ack = true,
+                }
+            }
+            Message::AckRequest => reader.must_ack = true,
             Message::FwdCancel { id, reason } => {
                 self.executor.router.on_forward_end(batch, peer, id, reason)
             }
@@ -534,14 +552,18 @@ impl Node {
                 self.repair.exchanges.on_tree_message(peer, vnode, body)
             }
             Message::Status { body } => self.on_status(batch, peer, &StatusMessage::decode(body)),
-            Message::Resume { after, gap } => self.repair.on_stream_resumed(peer, after, gap),
+            Message::Resume { after, gap } => {
+                reader.is_stream_live = false;
+                self.repair.on_stream_resumed(peer, after, gap)
+            }
             Message::CaughtUp { .. } => {
-                reader.must_ack = true;
+                (reader.must_ack, reader.is_stream_live) = (true, true);
                 if !reader.waiting.lock().delay_caught_up() {
                     self.repair.on_stream_caught_up(peer);
                 }
             }
             Message::FallenBehind => {
+                reader.is_stream_live = false;
                 reader.waiting.lock().cancel_caught_up();
                 self.repair
                     .pending_sync

@@ -88,6 +88,8 @@ mod kind {
     pub(super) const READ_REPORT: u8 = 42;
     pub(super) const TXNS_OMITTED: u8 = 43;
     pub(super) const GOSSIP_DELTA: u8 = 44;
+    pub(super) const EARLY_REPLY: u8 = 45;
+    pub(super) const ACK_REQUEST: u8 = 46;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -392,6 +394,15 @@ pub enum Message<'a> {
     /// The receiver may lack transactions that the sender cannot resend. Sent only to peers that
     /// know `Barrier`.
     TxnsOmitted,
+    /// The reply to a forwarded write, which holds once the receiver has logged all earlier changes.
+    EarlyReply {
+        /// The request id.
+        id: u64,
+        /// The reply in RESP.
+        reply: &'a [u8],
+    },
+    /// A client waits for the acknowledgement of the earlier changes, so it must not be delayed.
+    AckRequest,
     /// The writes that the sender is sure to have.
     KnownWrites {
         /// Encoded by `anti_entropy::known_writes`.
@@ -563,6 +574,7 @@ impl<'a> Message<'a> {
             Message::RepAck { .. }
                 | Message::RepAckExcept { .. }
                 | Message::FwdReply { .. }
+                | Message::EarlyReply { .. }
                 | Message::CheckReply { .. }
                 | Message::PutAck { .. }
                 | Message::Status { .. }
@@ -697,6 +709,10 @@ impl<'a> Message<'a> {
             Message::BarrierPassed { id, is_cut_off } => {
                 header_with_u64(kind::BARRIER_PASSED, id).finish(&[is_cut_off.into()], out)
             }
+            Message::EarlyReply { id, reply } => {
+                header_with_u64(kind::EARLY_REPLY, id).finish(reply, out)
+            }
+            Message::AckRequest => MessageHeader::new(kind::ACK_REQUEST).finish(&[], out),
             Message::TxnsOmitted => MessageHeader::new(kind::TXNS_OMITTED).finish(&[], out),
             Message::KnownWritesRequest => {
                 MessageHeader::new(kind::KNOWN_WRITES_REQUEST).finish(&[], out)
@@ -817,6 +833,11 @@ impl<'a> Message<'a> {
                 let (id, is_cut_off) = (cursor.u64()?, cursor.u8()? != 0);
                 cursor.end()?;
                 Message::BarrierPassed { id, is_cut_off }
+            }
+            kind::EARLY_REPLY => Message::EarlyReply { id: cursor.u64()?, reply: cursor.rest() },
+            kind::ACK_REQUEST => {
+                cursor.end()?;
+                Message::AckRequest
             }
             kind::TXNS_OMITTED => {
                 cursor.end()?;

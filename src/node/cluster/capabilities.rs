@@ -61,6 +61,8 @@ pub(crate) enum Capability {
     BusyReports = 35,
     /// Heartbeats as changes of the previous one.
     GossipDeltas = 36,
+    /// Replies that travel with their write's record, and delayed acknowledgements.
+    EarlyReplies = 37,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -98,6 +100,7 @@ impl Capabilities {
         Capability::ReadReports,
         Capability::BusyReports,
         Capability::GossipDeltas,
+        Capability::EarlyReplies,
     ]);
 
     /// What is assumed of a peer until its first handshake.

@@ -128,6 +128,8 @@ pub(crate) struct PendingWrite {
     pub(crate) reply_to: ReplyTo,
     pub(crate) reply: ReplyBytes,
     pub(crate) deadline: MonotonicMs,
+    /// Whether the peer that forwarded it was sent an early reply.
+    pub(crate) has_early_reply: bool,
 }
 
 /// What will wait for a peer's acknowledgement once the batch is sent.
@@ -146,6 +148,8 @@ pub(crate) struct AckWait {
     pub(crate) waiter: AckWaiter,
     /// The peer's index in the key's replica list.
     pub(crate) replica_index: u8,
+    /// Whether the peer is among the first replicas, which are enough for W.
+    pub(crate) is_first: bool,
 }
 
 /// A buffer that has grown beyond this is freed after its use. Some batches live as long as a link.
@@ -330,6 +334,8 @@ pub struct Batch {
     pub(crate) txn_messages: Vec<PendingMessage>,
     /// On a link: the messages of the forwarded transaction whose reply comes next.
     pub(crate) forwarded_messages: Vec<PendingMessage>,
+    /// On a link: the early replies that hold once the batch is committed, each with its sender and id.
+    pub(crate) early_replies: Vec<(MemberIndex, u64, ReplyBytes)>,
     /// The messages of each successful transaction, sent with the batch, and its local client.
     pub(crate) committed_messages: Vec<(Vec<PendingMessage>, Option<Arc<ReplyQueue>>)>,
     /// Each client whose messages the batch sends, with a peer that must confirm them.
@@ -392,6 +398,7 @@ impl Batch {
             events: KeyspaceEvents::default(),
             txn_messages: Vec::new(),
             forwarded_messages: Vec::new(),
+            early_replies: Vec::new(),
             committed_messages: Vec::new(),
             publishers: Vec::new(),
             event_peers: SmallVec::new(),
@@ -469,7 +476,7 @@ impl Batch {
         }
         for to in self.outgoing.0.iter_mut().filter(|to| has_both(to)) {
             if let (Some(next), Some(one)) = (to.waits.pop(), to.waits.last_mut()) {
-                one.nth = next.nth;
+                (one.nth, one.is_first) = (next.nth, one.is_first || next.is_first);
             }
         }
         self.pending_writes[last].deadline = deadline;

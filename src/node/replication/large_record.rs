@@ -11,10 +11,10 @@ use super::Replication;
 /// Encodes an acknowledgement of the stream up to `upto`, except for the writes in `except`.
 fn encode_ack(out: &mut OutgoingFrames, upto: u64, except: &PendingSeqs) {
     if except.is_empty() {
-        return out.send(&Message::RepAck { upto });
+        return Message::RepAck { upto }.encode(&mut out.frames);
     }
     let bytes: Vec<u8> = except.iter().flat_map(|number| number.to_le_bytes()).collect();
-    out.send(&Message::RepAckExcept { upto, pending: &bytes });
+    Message::RepAckExcept { upto, pending: &bytes }.encode(&mut out.frames);
 }
 
 impl Replication {

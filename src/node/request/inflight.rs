@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smallvec::SmallVec;
 
+use super::early_reply::plan_confirmations;
 use crate::common::DeferredRequest;
 use crate::common::batch::{
     AckWaiter, Batch, PendingWrite, REPLY_TOO_LONG, REUSED_SIZE_MAX, ReplyTo,
@@ -98,8 +99,16 @@ impl Inflight {
 
     fn complete_writes(&self, batch: &mut Batch, completed: CompletedWrites) {
         for (write, verdict) in completed {
-            match verdict {
-                TallyOutcome::Reached => batch.complete(write.reply_to, FwdStatus::Ok, write.reply),
+            match (verdict, &write.reply_to) {
+                (TallyOutcome::Reached, &ReplyTo::Peer { peer, id }) if write.has_early_reply => {
+                    // It is rarely needed, so it may wait for other frames.
+                    let reply =
+                        Message::FwdReply { id, status: FwdStatus::Ok, reply: &write.reply };
+                    reply.encode(&mut batch.to(peer).frames);
+                }
+                (TallyOutcome::Reached, _) => {
+                    batch.complete(write.reply_to, FwdStatus::Ok, write.reply)
+                }
                 _ => {
                     self.metrics.uncertain.add(write.reply_to.request_count());
                     batch.complete(write.reply_to, FwdStatus::Uncertain, uncertain_reply());
@@ -166,6 +175,16 @@ impl Inflight {
         Some(forward.reply_to)
     }
 
+    /// Ends the requests whose early replies hold now that the batch is committed.
+    fn use_early_replies(&self, batch: &mut Batch) {
+        for (peer, id, reply) in std::mem::take(&mut batch.early_replies) {
+            if let Some(reply_to) = self.take_answered(batch, peer, id, FwdStatus::Ok) {
+                self.metrics.early_replies.bump();
+                batch.complete(reply_to, FwdStatus::Ok, reply);
+            }
+        }
+    }
+
     /// Whether the forwarded request with the id encoded in `number` is a part of a larger one.
     pub(crate) fn is_part(&self, number: &[u8]) -> bool {
         let Ok(id) = number.try_into().map(u64::from_le_bytes) else { return false };
@@ -217,7 +236,13 @@ impl QuorumCoordinator {
     pub fn flush(&self, batch: &mut Batch) {
         batch.submit_held();
         batch.hit_stats.flush_to(&self.metrics);
+        if !batch.early_replies.is_empty() {
+            self.inflight.use_early_replies(batch);
+        }
         self.local.pubsub.publish_pending(batch);
+        if batch.outgoing.iter().any(|to| !to.waits.is_empty()) {
+            plan_confirmations(&self.replication, batch);
+        }
         self.hedge.track(batch);
         let keys: SmallVec<[SlabKey; 32]> = if batch.pending_writes.is_empty() {
             SmallVec::new()
@@ -375,6 +400,7 @@ impl Executor {
             batch.complete(write.reply_to, FwdStatus::Uncertain, not_logged_reply());
         }
         batch.replies.abandon(&not_logged_reply());
+        batch.early_replies.clear();
         batch.publishes.clear();
         batch.committed_messages.clear();
         batch.publishers.clear();

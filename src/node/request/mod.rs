@@ -14,6 +14,7 @@ mod blocking;
 mod commit;
 mod deadline;
 mod deferred;
+mod early_reply;
 mod eviction;
 pub mod explain;
 pub mod fan_out;

@@ -85,6 +85,8 @@ impl OwnedTestMessage {
                 Message::Barrier { id, target: NodeId(self.vnode), is_link_new: a & 1 == 1 }
             }
             kind::BARRIER_PASSED => Message::BarrierPassed { id, is_cut_off: a & 1 == 1 },
+            kind::EARLY_REPLY => Message::EarlyReply { id, reply: bytes },
+            kind::ACK_REQUEST => Message::AckRequest,
             kind::TXNS_OMITTED => Message::TxnsOmitted,
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,
             kind::KNOWN_WRITES => Message::KnownWrites { body: bytes },

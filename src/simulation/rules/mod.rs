@@ -5,6 +5,7 @@
 
 mod data_loss;
 mod disk_stalls;
+mod early_replies;
 mod failover;
 mod hints;
 mod memory_limits;

@@ -111,16 +111,22 @@ impl QuorumCoordinator {
         let (nth, deadline) =
             (batch.pending_writes.len(), self.begin_ack_wait(batch, Some(&reply_to)));
         match self.cluster.routes.tally(replicas, candidates, w, contract_w) {
-            Some(tally) => {
-                batch.pending_writes.push(PendingWrite { tally, reply_to, reply, deadline })
-            }
+            Some(tally) => batch.pending_writes.push(PendingWrite {
+                tally,
+                reply_to,
+                reply,
+                deadline,
+                has_early_reply: false,
+            }),
             None => {
                 // The next write will reuse this index, so no acknowledgement of this write may
                 // count for it.
                 let is_other =
                     |wait: &AckWait| !matches!(wait.waiter, AckWaiter::BatchWrite(at) if at == nth);
                 for peer in 0..batch.outgoing.len() as MemberIndex {
-                    batch.to(peer).waits.retain(is_other);
+                    let to = batch.to(peer);
+                    to.is_awaited |= !to.waits.iter().all(is_other);
+                    to.waits.retain(is_other);
                 }
                 batch.complete(reply_to, FwdStatus::Ok, reply);
             }
@@ -174,12 +180,14 @@ impl QuorumCoordinator {
                         outgoing.replicate(if is_here { vnode } else { home(record) }, record);
                     }
                 }
-                outgoing.is_awaited |= first.contains(&peer) || !fallbacks.is_empty();
-                if is_quorum_eligible {
-                    candidates |= 1 << replica_index;
-                    if let Some(waiter) = waiter {
-                        outgoing.waits.push(AckWait { nth: outgoing.reps, waiter, replica_index });
+                let is_first = first.contains(&peer) || !fallbacks.is_empty();
+                candidates |= u16::from(is_quorum_eligible) << replica_index;
+                match waiter.filter(|_| is_quorum_eligible) {
+                    Some(waiter) => {
+                        let nth = outgoing.reps;
+                        outgoing.waits.push(AckWait { nth, waiter, replica_index, is_first });
                     }
+                    None => outgoing.is_awaited |= is_first,
                 }
             },
         );
