@@ -836,11 +836,14 @@ impl ExchangeService {
     /// step.
     async fn tree_of_states(&self, peer: MemberIndex, vnode: VnodeId) -> MerkleTree {
         let mut sums = Box::new([Digest::NONE; BUCKETS]);
-        for group in self.engine.store.bucket_groups(vnode) {
+        let groups = self.engine.store.bucket_groups(vnode);
+        // Nothing is sent while both sides build their trees, and a restart would begin them again.
+        let pause_max = STALL_TIMEOUT / 4 / groups.len() as u32;
+        for group in groups {
             let add = |keys: &VnodeRead<'_>| keys.add_sums(ExchangeScope::Full, group, &mut sums);
             self.charge_cpu(vnode, 1, || self.engine.store.read(vnode, clock::now(), add));
             match self.cpu_pause(peer) {
-                Some(pause) => sleep(pause).await,
+                Some(pause) => sleep(pause.min(pause_max)).await,
                 None => yield_now().await,
             }
         }
