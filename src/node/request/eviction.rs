@@ -24,9 +24,9 @@ const VICTIMS_MAX: usize = 4_096;
 /// several tasks.
 const BACKLOG_STEP: usize = 64;
 
-/// Victims per batch unless eviction is urgent: after a client's write, and otherwise.
-const WRITER_STEP: usize = 256;
-const BYSTANDER_STEP: usize = 16;
+/// Victims per batch, normally and if eviction is urgent: after a client's write, and otherwise.
+const WRITER_STEPS: (usize, usize) = (256, VICTIMS_MAX);
+const BYSTANDER_STEPS: (usize, usize) = (16, 256);
 
 /// The pause between two such steps, and between two checks for a backlog.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
@@ -76,12 +76,13 @@ impl Scheduler {
     /// Data also grows by no batch's doing, as when a table grows or tombstones leave their buckets
     /// empty. So a batch evicts more than one step only if eviction is falling behind.
     fn evict(&self, batch: &mut Batch) -> bool {
-        let mut step = 0..if batch.has_writes { WRITER_STEP } else { BYSTANDER_STEP };
+        let (step, urgent_step) = if batch.has_writes { WRITER_STEPS } else { BYSTANDER_STEPS };
+        let mut counts = 0..urgent_step;
         self.evict_each(batch, |batch, policy_of| {
             let store = &self.engine.store;
             let exceeds = store.exceeds_eviction_limit()
                 && store.exceeds_eviction_backlog()
-                && (step.next().is_some() || store.is_eviction_urgent());
+                && (counts.next()? < step || store.is_eviction_urgent());
             exceeds.then(|| self.next_victim(batch, policy_of)).flatten()
         })
     }
