@@ -118,7 +118,7 @@ struct PrewrittenState {
 }
 
 /// One locked vnode.
-struct LockedVnode<'a> {
+pub(super) struct LockedVnode<'a> {
     vnode: VnodeId,
     table: TableWriteGuard<'a>,
     /// The time at which its keys are read.
@@ -128,9 +128,14 @@ struct LockedVnode<'a> {
 }
 
 impl<'a> LockedVnode<'a> {
+    #[inline]
+    pub(super) fn new(vnode: VnodeId, table: TableWriteGuard<'a>, now: UnixMs) -> Self {
+        LockedVnode { vnode, table, now, state: None }
+    }
+
     fn lock(store: &'a Store, vnode: VnodeId, now: UnixMs) -> LockedVnode<'a> {
         let table = store.table_to_write(vnode);
-        LockedVnode { vnode, table, now: store.clamp_now(now), state: None }
+        LockedVnode::new(vnode, table, store.clamp_now(now))
     }
 
     #[inline(never)] // One copy for several hot callers.
@@ -190,7 +195,7 @@ impl Store {
         let mut locked = Vec::with_capacity(vnodes.len());
         for &vnode in vnodes {
             let table = self.table_to_write_unless_busy(vnode)?;
-            locked.push(LockedVnode { vnode, table, now: self.clamp_now(now), state: None });
+            locked.push(LockedVnode::new(vnode, table, self.clamp_now(now)));
         }
         Some(TxnGuard::new(self, locked, now, None))
     }
@@ -228,18 +233,8 @@ impl Store {
 }
 
 impl<'a> TxnGuard<'a> {
-    /// Begins a transaction on tables that are already locked.
-    pub(super) fn on_tables(
-        store: &'a Store,
-        tables: impl Iterator<Item = (VnodeId, TableWriteGuard<'a>)>,
-        now: UnixMs,
-    ) -> TxnGuard<'a> {
-        let locked = tables.map(|(vnode, table)| LockedVnode { vnode, table, now, state: None });
-        TxnGuard::new(store, locked.collect(), now, None)
-    }
-
     #[inline(always)]
-    fn new(
+    pub(super) fn new(
         store: &'a Store,
         locked: Vec<LockedVnode<'a>>,
         now: UnixMs,

@@ -15,13 +15,11 @@ use kvorum_value::view::ColdMisses;
 use super::Store;
 use super::lock_wait::SPIN_MAX;
 use super::table::TableReadGuard;
-use super::txn::TxnGuard;
+use super::txn::{LockedVnode, TxnGuard};
 use super::vnode_read::VnodeRead;
 
 /// Reads of more vnodes than this hold their locks for so long that they could starve a writer.
 const SHORT_READ_VNODES_MAX: usize = 16;
-
-type Guards<G> = SmallVec<[G; SHORT_READ_VNODES_MAX]>;
 
 /// A set of vnodes. It is a bitmap, because sorting and searching a list would cost a good part of
 /// reading the keys.
@@ -66,7 +64,7 @@ impl VnodeSet {
 pub struct VnodeSetRead<'a> {
     store: &'a Store,
     vnodes: &'a VnodeSet,
-    tables: Guards<TableReadGuard<'a>>,
+    tables: Vec<TableReadGuard<'a>>,
     now: UnixMs,
     missing: ColdMisses,
 }
@@ -112,29 +110,32 @@ impl Store {
 
     /// Begins a transaction on `vnodes`, in ascending order. It must lock no others. `None` if a busy
     /// script holds one.
+    #[inline]
     pub fn write_set(
         &self,
         vnodes: &[VnodeId],
         turn: &Mutex<()>,
         now: UnixMs,
     ) -> Option<TxnGuard<'_>> {
-        let tables = lock_set(
+        let now = self.clamp_now(now);
+        let locked = lock_set(
             vnodes,
             turn,
-            |it| self.map.try_write(it),
-            |it| self.table_to_write_unless_busy(it),
+            |it| Some(LockedVnode::new(it, self.map.try_write(it)?, now)),
+            |it| Some(LockedVnode::new(it, self.table_to_write_unless_busy(it)?, now)),
         )?;
-        Some(TxnGuard::on_tables(self, vnodes.iter().copied().zip(tables), self.clamp_now(now)))
+        Some(TxnGuard::new(self, locked, now, None))
     }
 }
 
+#[inline]
 fn lock_set<G>(
     vnodes: &[VnodeId],
     turn: &Mutex<()>,
     attempt: impl Fn(VnodeId) -> Option<G>,
     wait: impl Fn(VnodeId) -> Option<G>,
-) -> Option<Guards<G>> {
-    let mut guards = Guards::with_capacity(vnodes.len());
+) -> Option<Vec<G>> {
+    let mut guards = Vec::with_capacity(vnodes.len());
     loop {
         guards.extend(vnodes.iter().map_while(|&vnode| attempt(vnode)));
         let Some(&contended) = vnodes.get(guards.len()) else { return Some(guards) };
