@@ -152,7 +152,9 @@ impl HandoffService {
     fn count_hints(&self) {
         let (me, now) = (self.cluster.routes.me(), self.now());
         let mut machine = self.machine.lock();
-        for vnode in self.cluster.vnodes() {
+        let may_have_hints =
+            self.cluster.peers().next().is_some() || self.metrics.hints_keys.value() > 0;
+        for vnode in self.cluster.vnodes().take_while(|_| may_have_hints) {
             if self.cluster.routes.receives_writes(vnode, me) {
                 // The vnode may have contained hints until now.
                 machine.set_stored(vnode, &[], 0, 0, Hlc::ZERO);
