@@ -39,7 +39,7 @@ struct ChunkPage<R> {
     runs: u32,
     /// The memory of the runs when they are loaded.
     memory: u32,
-    /// A run that sorts like the first, if runs are searched by more than their key.
+    /// A run that sorts like the first, if it is short and runs are searched by more than their key.
     head: Option<Box<R>>,
 }
 

@@ -27,6 +27,10 @@ const RUN_SIZE_TARGET: usize = 384;
 /// A run below this size is merged with its neighbour.
 const RUN_SIZE_MIN: usize = 96;
 
+/// A longer first name does not stay in memory for its page, of which it could be a large part. A
+/// search that needs it reads the page.
+const HEAD_NAME_SIZE_MAX: usize = 256;
+
 #[derive(Clone, Debug, Default)]
 struct ScoreRun {
     bytes: Vec<u8>,
@@ -360,7 +364,8 @@ impl ScoreIndex {
     pub(super) fn page_out(&mut self, sweep: &mut PageSweep<'_>) -> bool {
         self.chunks.page_out(sweep, |run| {
             let mut head = ScoreRun::default();
-            head.push(run.first_score, run.first_name());
+            let name = Some(run.first_name()).filter(|name| name.len() <= HEAD_NAME_SIZE_MAX)?;
+            head.push(run.first_score, name);
             Some(head)
         })
     }

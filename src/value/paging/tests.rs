@@ -161,3 +161,21 @@ fn detached_snapshot_does_not_keep_what_the_original_loads() {
     entry.page_out_all(&pages);
     assert_eq!(pages.cached_bytes().load(Ordering::Relaxed), 0);
 }
+
+#[test]
+fn long_members_leave_memory_and_are_searched_in_their_pages() {
+    for (size, expected_reads) in [(200, 1..=1), (2_000, 5..=12)] {
+        let (store, mut entry) = (Arc::new(MemoryPages::default()), Entry::new());
+        for nth in 0..500 {
+            let (name, score) = (format!("{nth:size$}").into_bytes(), f64::from(nth).to_le_bytes());
+            let edit = Edit::Set { name: name.into(), value: score[..].into(), expire_at: None };
+            let dot = next_dot(&entry, 1);
+            entry.apply(&Mutation::edit_one(ValueKind::Zset, edit), dot, NOW).unwrap();
+        }
+        entry.page_out_all(&(store.clone() as Arc<dyn PageStore>));
+        let view = entry.view(NOW).unwrap();
+        assert_eq!(view.collection(ValueKind::Zset).unwrap().count_below(123.5, true), 124);
+        let reads = store.reads.load(Ordering::Relaxed);
+        assert!(expected_reads.contains(&reads), "{reads} reads with members of {size} bytes");
+    }
+}
