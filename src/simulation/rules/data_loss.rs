@@ -418,3 +418,20 @@ fn disks_that_fill_while_the_cluster_is_stopped_leave_linear_reads() {
         (1..=3).for_each(|node| assert_eq!(run(cluster, node, "GET k:a"), Value::bulk("old")));
     });
 }
+
+#[test]
+fn compaction_on_a_full_disk_leaves_space_for_linear_reads() {
+    simulate(|| {
+        let cluster = &start(1, (1, 1, 1), "--segment-size 1mb");
+        run(cluster, 1, "KV.KEYSPACE CREATE k: LEVEL linear");
+        let value = random_text(20_000);
+        run_each(cluster, 1, 0..200, &format!("SET k:# {value}"));
+        run_each(cluster, 1, 100..200, &format!("SET k:# {value}"));
+        cluster.set_disk_full(1, true);
+        let is_rejected = |_| try_run(cluster, 1, &format!("SET k:199 {value}")) != Value::ok();
+        assert!((0..200).any(is_rejected));
+        await_log(cluster, 1, "compaction failed");
+        settle();
+        assert!(try_run(cluster, 1, "GET k:0") == Value::bulk(&value));
+    });
+}

@@ -19,6 +19,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use crate::load::replay::KeyFrame;
+use crate::log::entries::leaves_space_for_seals;
 use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::log::position::LogPosition;
 use crate::log::scan::{FrameScanner, ScanItem};
@@ -291,6 +292,7 @@ impl SegmentScan {
         let SegmentScan { batch, scan, segment, force_locked, .. } = self;
         let (vnode, run) = batch.next_run();
         let (mut checked, mut moved, mut too_large, mut long) = (0, 0, None, None);
+        let mut has_space = true;
         batch.prefetch_keys(store, run.len());
         run.iter().for_each(|found| prefetch(scan.payload(found.offset, found.len).as_ptr()));
         let process = |keys: &mut VnodeWrite<'_>| {
@@ -301,6 +303,11 @@ impl SegmentScan {
                 let payload = scan.payload(offset, len);
                 let frame = KeyFrame::of(kind, position, payload, |_| hash);
                 if let Some(frame) = frame.filter(|frame| keys.is_live(frame)) {
+                    let large_size = || Some(keys.find(hash, frame.key)?.large_ref()?.size());
+                    has_space = leaves_space_for_seals(log, || large_size().unwrap_or(len));
+                    if !has_space {
+                        break;
+                    }
                     if !*force_locked && keys.find(hash, frame.key).is_some_and(needs_off_lock_move)
                     {
                         long = Some(frame.key.to_vec());
@@ -333,6 +340,9 @@ impl SegmentScan {
         }
         self.unwritten.record(log, vnode, moved);
         self.moved += moved as u64;
+        if !has_space {
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+        }
         too_large.map_or(Ok(moved), |offset| Err(SegmentScanError::TooLarge(offset)))
     }
 

@@ -802,12 +802,15 @@ impl Lane {
     }
 
     /// Bytes of preallocated space that are not yet used.
-    #[cfg(test)]
     pub(super) fn reserved_space(&self) -> u64 {
-        let next = u64::from(self.next.lock().reserved);
+        let next = u64::from(self.prepared.load(Ordering::Acquire));
         let buffer = self.buffer.lock();
         let left = buffer.size.saturating_sub(unpack_position(buffer.end()).offset);
-        next + u64::from(left)
+        // The buffer may have begun a segment that has no file yet.
+        match buffer.segment == unpack_position(self.written()).segment {
+            true => next + u64::from(left),
+            false => next.min(left.into()),
+        }
     }
 
     /// Stops writing: nothing more is taken from the buffer, and the current segment is rolled.
