@@ -516,11 +516,11 @@ fn whole_replica_coordinates_while_another_is_far_behind() {
     simulate(|| {
         for (node, others) in [(1, [2, 3]), (2, [1, 3])] {
             let args = "--stream-backlog-size 1mb";
-            let (cluster, value) = (&mut start(3, EVENTUAL, args), long_value());
+            // Far more than the repair's window, which a failover's messages have to wait behind.
+            let (cluster, value) = (&mut start(3, EVENTUAL, args), super::random_text(60_000));
             let mut watcher = cluster.client(node);
             begin_slow_repair(cluster, (node, others), &value);
             await_entries(&mut watcher);
-            cluster.throttle(node, SLOW_RATE / 20);
             if node == 2 {
                 cluster.kill(1);
             }
