@@ -16,7 +16,7 @@ use crate::common::reply_queue::ReplyBytes;
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{DONE, Request, RequestOutcome, reply_error};
 use crate::request::run_detached;
-use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::id::{Actor, MemberIndex, VnodeId};
 use kvorum_command::args::scan::{ScanArgs, ScanCursor};
 use kvorum_command::spec::ReplyMerge;
 use kvorum_command::spec::handler::FanOutCommand;
@@ -26,7 +26,9 @@ use kvorum_coordinator::reachability::check_quorum;
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
+use kvorum_runtime::error;
 use kvorum_runtime::task::block_in_place;
+use kvorum_storage::store::vnode_set::VnodeSet;
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::mutation::Mutation;
 use kvorum_value::view::KeyReader;
@@ -34,9 +36,6 @@ use kvorum_value::view::KeyReader;
 use super::quorum::QuorumCoordinator;
 use super::router::Router;
 use super::scan::{self, PerVnodeReader};
-
-/// Keys whose causal contexts are loaded together before they are deleted.
-const DELETES_AT_ONCE: usize = 256;
 
 /// The error for a request on another database than 0 while a peer supports only that one.
 pub const ONE_DATABASE_ERROR: &str = "ERR a node of the cluster runs an earlier release, which has only database 0: upgrade it \
@@ -252,26 +251,28 @@ impl QuorumCoordinator {
         if let Some(error) = self.engine.write_error(request.spec.flags, batch.now) {
             return reply_error(out, error.to_string());
         }
-        let plans = vnodes.iter().map(|&vnode| self.plan_flush(vnode, request.quorum_override));
-        let plans = match plans.collect::<Result<Vec<QuorumPlan>, String>>() {
-            Ok(plans) => plans,
+        let all = VnodeSet::new(vnodes.iter().copied(), self.engine.store.vnode_count());
+        let plans =
+            all.as_slice().iter().map(|&vnode| self.plan_flush(vnode, request.quorum_override));
+        let mut plans = match plans.collect::<Result<Vec<QuorumPlan>, String>>() {
+            Ok(plans) => plans.into_iter(),
             Err(why) => return reply_error(out, why),
         };
         let mut waiting: Vec<(VnodeId, QuorumPlan, CommandRecords)> = Vec::new();
+        let has_markers = self.replication.all_support_flush_markers();
+        let flush = &mut |vnode, keys: &mut VnodeWrite<'_>| {
+            // No flush marker at level `quorum`, where replicas compare each key's causal context.
+            let use_marker = has_markers && !self.cluster.strictest_at(vnode).is_strict();
+            let records = flush_vnode(keys, only, use_marker, self.engine.actor());
+            let plan = plans.next().filter(|_| !records.ends.is_empty());
+            waiting.extend(plan.map(|plan| (vnode, plan, records)));
+        };
         // Move the runtime's other tasks to another thread meanwhile.
         block_in_place(|| {
-            for (&vnode, plan) in vnodes.iter().zip(plans) {
-                if only.is_some_and(|database| self.has_nothing_to_flush(vnode, database)) {
-                    // The delete that emptied it may not be in the WAL yet.
-                    self.engine.require_commit(batch, vnode);
-                    continue;
-                }
-                self.flush_vnode(batch, vnode, only);
-                if !batch.records.ends.is_empty() {
-                    waiting.push((vnode, plan, std::mem::take(&mut batch.records)));
-                }
-            }
+            all.write_each(&self.engine.store, &self.local.exclusive_txn, batch.now, flush)
         });
+        // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.
+        vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
         batch.events.on_flushed();
         self.local.blocked.signal_flush();
         if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
@@ -294,16 +295,6 @@ impl QuorumCoordinator {
         RequestOutcome::PENDING
     }
 
-    /// Whether `vnode` has no key of `database` and no tombstone, which may be of a delete that the
-    /// other replicas still lack.
-    fn has_nothing_to_flush(&self, vnode: VnodeId, database: Database) -> bool {
-        let store = &self.engine.store;
-        store.live_in(vnode, database) == 0 && {
-            let counts = store.counts(vnode);
-            counts.key_count == counts.live
-        }
-    }
-
     /// The quorum plan for deleting all keys of `vnode`, or the text of an error reply.
     fn plan_flush(
         &self,
@@ -319,51 +310,6 @@ impl QuorumCoordinator {
         let effective = effective.map_err(|why| why.to_string())?;
         check_quorum(routes.route(vnode).eligible, effective.w).map_err(|why| why.to_string())?;
         Ok(QuorumPlan::replicas_only(effective, quorum.w))
-    }
-
-    fn flush_vnode(&self, batch: &mut Batch, vnode: VnodeId, only: Option<Database>) {
-        let is_target = |key: &Vec<u8>| is_flushed(only, key);
-        // No flush marker at level `quorum`, where replicas compare each key's causal context.
-        let use_marker = self.replication.all_support_flush_markers()
-            && !self.cluster.strictest_at(vnode).is_strict();
-        let cleared = self.engine.store.write(vnode, batch.now, |keys| {
-            let records = &mut batch.records;
-            records.clear();
-            let is_done = !keys.is_only_replica()
-                && use_marker
-                && keys.clear_database(only, self.engine.actor(), &mut records.bytes);
-            if !records.bytes.is_empty() {
-                records.end_record();
-            }
-            is_done
-        });
-        if cleared {
-            return self.engine.require_commit(batch, vnode);
-        }
-        if self.engine.store.counts(vnode).cold > 0 {
-            let mut keys = self.engine.store.read(vnode, batch.now, |keys| keys.live_keys());
-            keys.retain(is_target);
-            for keys in keys.chunks(DELETES_AT_ONCE) {
-                self.local.load_for_delete(batch, vnode, keys);
-            }
-        }
-        let records = &mut batch.records;
-        records.clear();
-        let actor = self.engine.actor();
-        self.engine.store.write(vnode, batch.now, |vnode| {
-            if can_clear_vnode(only, vnode) {
-                return vnode.clear_as_only_replica();
-            }
-            for key in vnode.read().live_keys().into_iter().filter(is_target) {
-                // Deleting a single key cannot create siblings.
-                if !vnode.needs_load(&key, &Mutation::Delete)
-                    && vnode.apply(&key, &Mutation::Delete, actor, &mut records.bytes).is_ok()
-                {
-                    records.end_record();
-                }
-            }
-        });
-        self.engine.require_commit(batch, vnode);
     }
 }
 
@@ -389,4 +335,39 @@ pub(super) fn can_clear_vnode(only: Option<Database>, vnode: &VnodeWrite<'_>) ->
         None => vnode.live_in(Database::INTERNAL) == 0,
     };
     vnode.is_only_replica() && is_all_flushed
+}
+
+/// Deletes a vnode's keys, or those of one database. Returns the records for the other replicas.
+fn flush_vnode(
+    keys: &mut VnodeWrite<'_>,
+    only: Option<Database>,
+    use_marker: bool,
+    actor: Actor,
+) -> CommandRecords {
+    let mut records = CommandRecords::default();
+    // A tombstone may be of a delete that the other replicas still lack.
+    if only.is_some_and(|database| keys.live_in(database) == 0) && !keys.has_tombstones() {
+        return records;
+    }
+    if can_clear_vnode(only, keys) {
+        keys.clear_as_only_replica();
+    } else if use_marker
+        && !keys.is_only_replica()
+        && keys.clear_database(only, actor, &mut records.bytes)
+    {
+        if !records.bytes.is_empty() {
+            records.end_record();
+        }
+    } else {
+        for key in keys.read().live_keys().into_iter().filter(|key| is_flushed(only, key)) {
+            if keys.needs_load(&key, &Mutation::Delete)
+                && let Err(why) = keys.load_locked(&key)
+            {
+                error!(%why, "cannot read a value from disk; its key is not flushed");
+            } else if keys.apply(&key, &Mutation::Delete, actor, &mut records.bytes).is_ok() {
+                records.end_record();
+            }
+        }
+    }
+    records
 }

@@ -225,7 +225,10 @@ impl VnodeWrite<'_> {
     }
 
     /// Loads a cold key, blocking on disk I/O while holding the vnode's lock.
-    pub(super) fn load_locked(&mut self, key: &[u8]) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// The value cannot be read. The key is still cold.
+    pub fn load_locked(&mut self, key: &[u8]) -> io::Result<()> {
         let cold = self.read().cold_record(key);
         let (Some(cold), Some(log)) = (cold, self.store.log()) else { return Ok(()) };
         let payload = read(log, self.journal.vnode, &cold, ReadMode::Blocking)?;

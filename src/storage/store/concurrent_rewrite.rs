@@ -103,10 +103,6 @@ impl VnodeState {
 }
 
 impl VnodeWrite<'_> {
-    pub(super) fn is_capturing(&self) -> bool {
-        self.vnode.concurrent_rewrite.is_some()
-    }
-
     /// Starts capturing the changes of `key`, and returns its entry, which is empty if it is
     /// missing.
     pub(super) fn begin_capture(&mut self, key: &[u8]) -> io::Result<Entry> {

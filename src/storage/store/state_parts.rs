@@ -118,7 +118,7 @@ impl<'s> PartRewrite<'s> {
 
     fn append(&mut self, part: &[u8]) -> Result<(), RewriteError> {
         let position = self.store.write(self.vnode, UnixMs(0), |keys| {
-            keys.is_capturing().then(|| keys.journal.append_part(part))
+            keys.vnode.concurrent_rewrite.is_some().then(|| keys.journal.append_part(part))
         });
         self.first.get_or_insert(position.ok_or(RewriteError::Outdated)?);
         self.logged_bytes += part.len();

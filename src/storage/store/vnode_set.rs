@@ -13,10 +13,11 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_value::view::ColdMisses;
 
 use super::Store;
-use super::lock_wait::SPIN_MAX;
+use super::lock_wait::{SPIN_MAX, pause_for_locks};
 use super::table::TableReadGuard;
 use super::txn::{LockedVnode, TxnGuard};
 use super::vnode_read::VnodeRead;
+use super::vnode_write::VnodeWrite;
 
 /// Reads of more vnodes than this hold their locks for so long that they could starve a writer.
 const SHORT_READ_VNODES_MAX: usize = 16;
@@ -50,6 +51,30 @@ impl VnodeSet {
     /// Its members, in lock order.
     pub fn as_slice(&self) -> &[VnodeId] {
         &self.ascending
+    }
+
+    /// Locks all members, and then changes and releases one after another. So the changes take effect
+    /// at one instant, although the log gets them separately. May block for long.
+    pub fn write_each(
+        &self,
+        store: &Store,
+        turn: &Mutex<()>,
+        now: UnixMs,
+        change: &mut dyn FnMut(VnodeId, &mut VnodeWrite<'_>),
+    ) {
+        // As for a script, a waiter must not keep its thread's other tasks.
+        let _long = store.enter_script();
+        let (attempt, wait) =
+            (|it| store.map.try_write(it), |it| store.table_to_write_unless_busy(it));
+        let tables = loop {
+            match lock_set(&self.ascending, turn, attempt, wait) {
+                Some(tables) => break tables,
+                None => pause_for_locks(),
+            }
+        };
+        for (&vnode, table) in self.ascending.iter().zip(tables) {
+            store.write_table(table, vnode, now, |keys| change(vnode, keys));
+        }
     }
 
     /// The index of a member in that order.

@@ -767,6 +767,11 @@ impl VnodeWrite<'_> {
         self.vnode.live_in(database)
     }
 
+    /// Whether any key has an entry but no value.
+    pub fn has_tombstones(&self) -> bool {
+        self.vnode.key_count > self.vnode.live
+    }
+
     /// Removes all keys at once. Only for an only replica, where no other copy needs tombstones.
     pub fn clear_as_only_replica(&mut self) {
         assert!(self.vnode.is_only_replica, "another replica would bring the keys back");

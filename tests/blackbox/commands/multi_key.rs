@@ -167,3 +167,21 @@ fn request_with_very_many_keys_is_forwarded() {
     assert_eq!(call(client, &mset(&keys[..20_000], "1")), Value::ok());
     assert_eq!(call(client, &on_keys("DEL", &keys)), Value::Integer(20_000));
 }
+
+#[test]
+fn flush_beside_a_transaction_leaves_all_of_its_keys_or_none() {
+    for (nodes, r, w) in [(1, 1, 1), (3, 1, 2), (3, 2, 2)] {
+        let cluster =
+            Cluster::with(Options::new(nodes, nodes, r, w).together().args("--threads 4"));
+        let [mut flusher, mut writer] = [(); 2].map(|()| cluster.client(1));
+        for round in 0..200 {
+            flusher.send(&[["FLUSHALL", "FLUSHDB"][round % 2]]).expect("it is sent");
+            (0..round % 5).for_each(|_| drop(writer.run("PING")));
+            let txn = ["MULTI", "MSET a 1 b 1 c 1", "MSET d 1 e 1 f 1", "EXEC"];
+            writer.pipeline(txn.map(|words| Vec::from_iter(words.split(' ')))).expect("answers");
+            assert_eq!(flusher.receive().expect("an answer"), Value::ok());
+            let left = writer.run("EXISTS a b c d e f").expect("an answer");
+            assert!(matches!(left, Value::Integer(0 | 6)), "{nodes} nodes, R={r}: {left:?}");
+        }
+    }
+}
