@@ -814,15 +814,23 @@ impl Lane {
     }
 
     /// Stops writing: nothing more is taken from the buffer, and the current segment is rolled.
-    /// Reserved space is kept for the next start, which may find the disk full.
-    pub(super) fn finish(&self) {
+    /// It keeps the reserved space for the next start, which may find the disk full.
+    pub(super) fn finish(&self, context: &LaneContext) {
         let mut writer = self.writer.lock();
         if std::mem::replace(&mut writer.closed, true) {
             return;
         }
-        writer.active = None;
+        let last = writer.active.take();
         drop(writer);
-        *self.next.lock() = NextSegment::default();
+        let unused = std::mem::take(&mut *self.next.lock());
+        if let Some(file) = unused.file {
+            drop(file);
+            // If this fails, the next start removes it.
+            let _ = context.disk.remove(&self.dir.join(segment::segment_name(unused.number)));
+            let len =
+                u64::from(unpack_position(self.written()).offset) + u64::from(unused.reserved);
+            let _ = last.map(|(_, file)| file.reserve(len));
+        }
         self.roll_active();
     }
 

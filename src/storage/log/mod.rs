@@ -725,7 +725,7 @@ impl Log {
         let finish = |lane: &Lane| {
             lane.append_end();
             let written = lane.write_out(&self.core.context, lane.appended(), true);
-            lane.finish();
+            lane.finish(&self.core.context);
             written
         };
         let written: Vec<_> = self.core.lanes.iter().map(finish).collect();
