@@ -128,14 +128,20 @@ pub(super) struct LockedVnode<'a> {
 }
 
 impl<'a> LockedVnode<'a> {
+    /// The time is clamped under the lock, since its lower bound may rise during the wait.
     #[inline]
-    pub(super) fn new(vnode: VnodeId, table: TableWriteGuard<'a>, now: UnixMs) -> Self {
-        LockedVnode { vnode, table, now, state: None }
+    pub(super) fn new(
+        store: &Store,
+        vnode: VnodeId,
+        table: TableWriteGuard<'a>,
+        now: UnixMs,
+    ) -> Self {
+        LockedVnode { vnode, table, now: store.clamp_now(now), state: None }
     }
 
     fn lock(store: &'a Store, vnode: VnodeId, now: UnixMs) -> LockedVnode<'a> {
         let table = store.table_to_write(vnode);
-        LockedVnode::new(vnode, table, store.clamp_now(now))
+        LockedVnode::new(store, vnode, table, now)
     }
 
     #[inline(never)] // One copy for several hot callers.
@@ -195,7 +201,7 @@ impl Store {
         let mut locked = Vec::with_capacity(vnodes.len());
         for &vnode in vnodes {
             let table = self.table_to_write_unless_busy(vnode)?;
-            locked.push(LockedVnode::new(vnode, table, self.clamp_now(now)));
+            locked.push(LockedVnode::new(self, vnode, table, now));
         }
         Some(TxnGuard::new(self, locked, now, None))
     }

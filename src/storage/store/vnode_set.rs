@@ -142,14 +142,13 @@ impl Store {
         turn: &Mutex<()>,
         now: UnixMs,
     ) -> Option<TxnGuard<'_>> {
-        let now = self.clamp_now(now);
         let locked = lock_set(
             vnodes,
             turn,
-            |it| Some(LockedVnode::new(it, self.map.try_write(it)?, now)),
-            |it| Some(LockedVnode::new(it, self.table_to_write_unless_busy(it)?, now)),
+            |it| Some(LockedVnode::new(self, it, self.map.try_write(it)?, now)),
+            |it| Some(LockedVnode::new(self, it, self.table_to_write_unless_busy(it)?, now)),
         )?;
-        Some(TxnGuard::new(self, locked, now, None))
+        Some(TxnGuard::new(self, locked, self.clamp_now(now), None))
     }
 }
 
@@ -176,6 +175,9 @@ fn lock_set<G>(
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::sync::atomic::Ordering;
+
+    use kvorum_base::hash::HashSeed;
 
     use super::*;
 
@@ -210,5 +212,23 @@ mod tests {
         assert_eq!(held_while_waiting(&turn), 2);
         let _script = turn.lock();
         assert_eq!(held_while_waiting(&turn), 0);
+    }
+
+    #[test]
+    fn transaction_does_not_run_before_a_time_promised_during_its_wait() {
+        let (store, turn, vnode) = (Store::new(4, HashSeed(7)), Mutex::new(()), VnodeId(0));
+        let earlier_holder = store.table_to_write(vnode);
+        std::thread::scope(|scope| {
+            let waiter = scope.spawn(|| {
+                let txn = store.write_set(&[vnode], &turn, UnixMs(1)).unwrap();
+                txn.read_vnode(vnode).unwrap().now
+            });
+            while !turn.is_locked() && !waiter.is_finished() {
+                std::hint::spin_loop();
+            }
+            store.promised_ms.store(2, Ordering::Relaxed);
+            drop(earlier_holder);
+            assert_eq!(waiter.join().unwrap(), UnixMs(2));
+        });
     }
 }
