@@ -206,12 +206,16 @@ impl Engine {
             if let LoadOutcome::Failed(why) =
                 self.store.load(vnode, key, batch.now, ReadMode::Blocking)
             {
-                self.metrics.cold_read_errors.bump();
-                error!(vnode = vnode.0, %why, "cannot read a value from disk");
+                self.report_cold_read_error(vnode, &why);
                 return Err(why);
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn report_cold_read_error(&self, vnode: VnodeId, why: &std::io::Error) {
+        self.metrics.cold_read_errors.bump();
+        error!(vnode = vnode.0, %why, "cannot read a value from disk");
     }
 
     /// Appends the full record of `key` to `out`. Returns `false` if this node has no entry for it.

@@ -15,8 +15,9 @@ use crate::common::batch::{Batch, CommandRecords, ReplyTo, TakeReplyTo};
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::engine::Engine;
 use crate::request::run_detached;
-use kvorum_base::id::{Actor, MemberIndex, VnodeId};
+use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_command::args::scan::{ScanArgs, ScanCursor};
 use kvorum_command::spec::ReplyMerge;
 use kvorum_command::spec::handler::FanOutCommand;
@@ -26,7 +27,6 @@ use kvorum_coordinator::reachability::check_quorum;
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
-use kvorum_runtime::error;
 use kvorum_runtime::task::block_in_place;
 use kvorum_storage::store::vnode_set::VnodeSet;
 use kvorum_storage::store::vnode_write::VnodeWrite;
@@ -263,7 +263,7 @@ impl QuorumCoordinator {
         let flush = &mut |vnode, keys: &mut VnodeWrite<'_>| {
             // No flush marker at level `quorum`, where replicas compare each key's causal context.
             let use_marker = has_markers && !self.cluster.strictest_at(vnode).is_strict();
-            let records = flush_vnode(keys, only, use_marker, self.engine.actor());
+            let records = flush_vnode(&self.engine, keys, only, use_marker);
             let plan = plans.next().filter(|_| !records.ends.is_empty());
             waiting.extend(plan.map(|plan| (vnode, plan, records)));
         };
@@ -339,12 +339,12 @@ pub(super) fn can_clear_vnode(only: Option<Database>, vnode: &VnodeWrite<'_>) ->
 
 /// Deletes a vnode's keys, or those of one database. Returns the records for the other replicas.
 fn flush_vnode(
+    engine: &Engine,
     keys: &mut VnodeWrite<'_>,
     only: Option<Database>,
     use_marker: bool,
-    actor: Actor,
 ) -> CommandRecords {
-    let mut records = CommandRecords::default();
+    let (mut records, actor) = (CommandRecords::default(), engine.actor());
     // A tombstone may be of a delete that the other replicas still lack.
     if only.is_some_and(|database| keys.live_in(database) == 0) && !keys.has_tombstones() {
         return records;
@@ -363,7 +363,7 @@ fn flush_vnode(
             if keys.needs_load(&key, &Mutation::Delete)
                 && let Err(why) = keys.load_locked(&key)
             {
-                error!(%why, "cannot read a value from disk; its key is not flushed");
+                engine.report_cold_read_error(engine.store.vnode_of(&key), &why);
             } else if keys.apply(&key, &Mutation::Delete, actor, &mut records.bytes).is_ok() {
                 records.end_record();
             }
