@@ -704,7 +704,9 @@ mod tests {
         assert_eq!(outbox.take(&mut sent), OutboxPoll::Empty);
         outbox.append_coalesced(&rep(b"a"), 1).expect("open");
         assert!(!outbox.queue.lock().is_writer_asleep, "the writer must start its timer");
-        assert!(matches!(outbox.take(&mut sent), OutboxPoll::Delayed(_)));
+        assert!(
+            matches!(outbox.take(&mut sent), OutboxPoll::Delayed(due) if due <= Instant::after(hour))
+        );
         outbox.append_coalesced(&rep(b"b"), 1).expect("open");
         assert!(outbox.queue.lock().is_writer_asleep, "and once is enough");
         outbox.append(&rep(b"c"), 1).expect("open");
@@ -712,7 +714,9 @@ mod tests {
         outbox.append_coalesced(&rep(b"d"), 1).expect("open");
         assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames);
         assert_eq!(sent.concat(), [b"a", b"b", b"c", b"d"].map(|one| rep(one)).concat());
-        assert!(matches!(outbox.take(&mut sent), OutboxPoll::Delayed(_)));
+        assert!(
+            matches!(outbox.take(&mut sent), OutboxPoll::Delayed(due) if due <= Instant::after(hour))
+        );
         outbox.append_coalesced(&rep(b"e"), 1).expect("open");
         assert!(outbox.queue.lock().is_writer_asleep, "its timer still runs");
         outbox.queue.lock().timer = Some(Instant::now());
