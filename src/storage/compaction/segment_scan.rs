@@ -167,6 +167,8 @@ pub(crate) struct SegmentScan {
     pub(super) segment: SegmentInfo,
     /// An fsync of the segment has failed, so corruption in it is expected and harmless.
     is_lossy: bool,
+    /// Whether the log is that of a `linear` group.
+    is_group: bool,
     scan: FrameScanner<SegmentReader>,
     /// Per vnode, the position of its last clear: frames in earlier segments are dead.
     cleared: Vec<LogPosition>,
@@ -210,6 +212,7 @@ impl SegmentScan {
             lane,
             segment,
             is_lossy: log.has_failed_sync(lane, number),
+            is_group: log.has_entries(),
             scan: scan(log, lane, number, len),
             cleared: store.clear_positions(),
             batch: ScanBatch::default(),
@@ -289,7 +292,7 @@ impl SegmentScan {
     /// Checks a run of one vnode's frames under its lock and moves the live ones. Returns the bytes
     /// moved.
     fn process_run(&mut self, store: &Store, log: &Log) -> Result<usize, SegmentScanError> {
-        let SegmentScan { batch, scan, segment, force_locked, .. } = self;
+        let SegmentScan { batch, scan, segment, force_locked, is_group, .. } = self;
         let (vnode, run) = batch.next_run();
         let (mut checked, mut moved, mut too_large, mut long) = (0, 0, None, None);
         let mut has_space = true;
@@ -304,7 +307,8 @@ impl SegmentScan {
                 let frame = KeyFrame::of(kind, position, payload, |_| hash);
                 if let Some(frame) = frame.filter(|frame| keys.is_live(frame)) {
                     let large_size = || Some(keys.find(hash, frame.key)?.large_ref()?.size());
-                    has_space = leaves_space_for_seals(log, || large_size().unwrap_or(len));
+                    has_space =
+                        !*is_group || leaves_space_for_seals(log, large_size().unwrap_or(len));
                     if !has_space {
                         break;
                     }
