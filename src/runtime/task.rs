@@ -108,7 +108,7 @@ impl StarvationProbe {
 }
 
 /// Moves the task to the back of this thread's run queue. `yield_now` first polls the
-/// system for new events, which costs more than the larger groups save.
+/// system for new events, which costs a system call.
 pub async fn yield_to_queue() {
     let mut has_yielded = false;
     poll_fn(|context| {
@@ -124,13 +124,13 @@ pub async fn yield_to_queue() {
 
 /// Lets other tasks run, and the runtime look for I/O.
 pub async fn yield_now() {
-    if_simulated!(simulator::yield_now().await);
+    if_simulated!(yield_to_queue().await);
     tokio::task::yield_now().await;
 }
 
 /// Yields if the task has run for long.
 pub async fn consume_budget() {
-    if_simulated!(simulator::yield_now().await);
+    if_simulated!(yield_to_queue().await);
     tokio::task::consume_budget().await;
 }
 

@@ -50,7 +50,7 @@ pub fn sleep(duration: Duration) {
 }
 
 pub fn yield_now() {
-    if_simulated!(simulator::block_on(simulator::yield_now()));
+    if_simulated!(simulator::block_on(super::task::yield_to_queue()));
     std::thread::yield_now();
 }
 

@@ -320,18 +320,6 @@ pub async fn sleep_until(deadline: Instant) {
     .await;
 }
 
-pub async fn yield_now() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
-
 /// Blocks the current job until `work` is done.
 pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     let (waker, mut work) = (Waker::from(Arc::new(current_job())), pin!(work));
