@@ -210,9 +210,22 @@ impl<'a> CompactDelta<'a> {
         if is_canonical && has_valid_name { Ok(delta) } else { Err(MALFORMED) }
     }
 
+    /// As [`Editor::changes_one_of_many`](super::editor::Editor::changes_one_of_many). The write
+    /// must also arrive in order, so that a GC watermark makes no difference to its merge.
+    #[inline]
+    pub fn changes_one_of_many(&self, entry: &Entry, until: UnixMs) -> bool {
+        let context = &entry.context;
+        entry.stable_collection(self.kind, until).is_some()
+            && self.value.is_none_or(|(_, expire_at)| expire_at.is_none())
+            && context.cloud().is_empty()
+            && self.prev != Hlc::ZERO
+            && self.prev <= context.known_up_to(self.dot.actor)
+            && self.replaced.iter().all(|mark| context.contains(mark.dot))
+    }
+
     /// Merges it into `entry`, if that takes no more than replacing its element: the write is new,
     /// and has seen all values of the element. Otherwise returns `false`, and changes nothing.
-    pub(super) fn replace_element(&self, entry: &mut Entry) -> bool {
+    pub fn replace_element(&self, entry: &mut Entry) -> bool {
         let is_replaced = |dot: Dot| self.replaced.iter().any(|mark| mark.dot == dot);
         let mut is_simple = entry.only_collection().is_some_and(|(meta, collection)| {
             meta.kind == self.kind

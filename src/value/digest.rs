@@ -21,6 +21,7 @@ use kvorum_base::wire::WireWrite;
 use kvorum_causality::context::CountedDot;
 
 use super::element::tag;
+use super::register::Sibling;
 use super::view::ValueKind;
 
 /// Computes the digest terms of one key.
@@ -62,6 +63,12 @@ impl TermHasher {
     /// The term of a live string.
     pub(super) fn value(self, dot: Dot) -> Digest {
         self.dot_term(2, dot)
+    }
+
+    /// The terms of a live string and its increments.
+    pub(super) fn sibling(self, value: &Sibling) -> Digest {
+        let added = value.increments.iter().map(|inc| self.increment(value.dot, inc.dot()));
+        added.fold(self.value(value.dot), Digest::plus)
     }
 
     /// The term of a live value of a collection element.

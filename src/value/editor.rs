@@ -26,7 +26,7 @@ use super::collection::leaf::{CellUpdate, PlainItem};
 use super::compressed::{PACK_SIZE_MIN, pack};
 use super::edit::BULK_REMOVAL_MIN;
 use super::element::{NameTooLong, split_list_name};
-use super::entry::{Entry, KeyMeta, SMALL_LEN_MAX};
+use super::entry::{Entry, KeyMeta};
 use super::mutation::{Amount, Edit, EditBatch, Mutation};
 use super::record_writer::{FragmentParts, RecordWriter};
 use super::register::{Register, Sibling};
@@ -85,14 +85,9 @@ impl Editor {
             )
         );
         is_one
-            && entry.only_collection().is_some_and(|(meta, all)| {
-                meta.kind == edits.kind
-                    && meta.expire_at.is_none_or(|at| at > now)
-                    && all.first_expiry().is_none()
-                    && all.len() > SMALL_LEN_MAX + 1
-                    && all.size() + edits.size() <= SIMPLE_SIZE_MAX.get()
-                    && all.has_cached_digest()
-            })
+            && entry
+                .stable_collection(edits.kind, now)
+                .is_some_and(|all| all.size() + edits.size() <= SIMPLE_SIZE_MAX.get())
     }
 
     /// Applies a mutation that it [accepts](Self::accepts), as the writes from `dot` on. With a key

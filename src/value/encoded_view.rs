@@ -9,6 +9,7 @@ use kvorum_causality::context::CausalContext;
 use super::collection::{Collection, Trust};
 use super::collection_view::CollectionView;
 use super::entry::{Entry, HAS_STRING, decode_meta};
+use super::packed_value::NO_DATA;
 use super::register::Register;
 use super::view::{KeyView, ValueKind, ViewValue};
 
@@ -17,14 +18,17 @@ use super::view::{KeyView, ValueKind, ViewValue};
 /// # Panics
 /// As [`Entry::decode_trusted`].
 pub fn view_encoded(bytes: &[u8], now: UnixMs) -> Option<KeyView<'_>> {
-    view_single_version(bytes, now).or_else(|| Entry::decode_trusted(bytes).into_view(now))
+    let cursor = &mut Cursor::new(bytes);
+    CausalContext::skip(cursor).expect("a stored context decodes");
+    if cursor.rest() == NO_DATA {
+        return None;
+    }
+    view_single_version(cursor, now).or_else(|| Entry::decode_trusted(bytes).into_view(now))
 }
 
 /// The view of an entry that has one visible value and no concurrent versions; `None` for others.
 #[inline]
-fn view_single_version(bytes: &[u8], now: UnixMs) -> Option<KeyView<'_>> {
-    let cursor = &mut Cursor::new(bytes);
-    CausalContext::skip(cursor).ok()?;
+fn view_single_version<'a>(cursor: &mut Cursor<'a>, now: UnixMs) -> Option<KeyView<'a>> {
     if cursor.varint() != Ok(1) {
         return None;
     }

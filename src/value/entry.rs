@@ -78,7 +78,8 @@ impl KeyMeta {
     }
 
     /// The key's expiry if this is its only metadata.
-    pub(super) fn specified_expiry(&self) -> Option<UnixMs> {
+    #[inline]
+    pub fn specified_expiry(&self) -> Option<UnixMs> {
         self.expire_at.filter(|_| self.specifies_ttl())
     }
 }
@@ -366,11 +367,9 @@ impl Entry {
     }
 
     /// Whether a collection exceeds the limits of a small one.
+    #[inline]
     pub fn has_large_collection(&self) -> bool {
-        let large = |collection: &Collection| {
-            collection.size() > SMALL_SIZE_MAX || collection.len() > SMALL_LEN_MAX
-        };
-        self.collections.iter().any(large)
+        self.collections.iter().any(exceeds_small)
     }
 
     /// Whether it has no string, and at most `size` bytes of elements in a small collection.
@@ -469,6 +468,21 @@ impl Entry {
             ([meta], [all], true) if meta.kind == all.kind() => Some((meta, all)),
             _ => None,
         }
+    }
+
+    /// The only collection, if a change of one element concerns nothing else: it is large, has
+    /// further elements and a cached digest, no write waits, and nothing expires by `until`.
+    #[inline]
+    pub(super) fn stable_collection(&self, kind: ValueKind, until: UnixMs) -> Option<&Collection> {
+        let (meta, all) = self.only_collection()?;
+        let is_stable = meta.kind == kind
+            && meta.expire_at.is_none_or(|at| at > until)
+            && all.first_expiry().is_none()
+            && all.len() > 1
+            && exceeds_small(all)
+            && !self.context.has_out_of_order_writes()
+            && all.has_cached_digest();
+        is_stable.then_some(all)
     }
 
     /// The expiry time and the last write, if one actor has written one value without conflicts or
@@ -744,12 +758,16 @@ impl Entry {
             sum = sum.plus(terms.meta(meta.dot));
         }
         for sibling in self.string.siblings() {
-            sum = sum.plus(terms.value(sibling.dot));
-            for inc in &sibling.increments {
-                sum = sum.plus(terms.increment(sibling.dot, inc.dot()));
-            }
+            sum = sum.plus(terms.sibling(sibling));
         }
-        self.collections.iter().fold(sum, |sum, collection| sum.plus(collection.digest(terms)))
+        sum.plus(self.elements_digest(seed, key_hash))
+    }
+
+    /// The share of the collections' elements in the digest.
+    #[inline]
+    pub fn elements_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
+        let terms = TermHasher { seed, key_hash };
+        self.collections.iter().fold(Digest::NONE, |sum, all| sum.plus(all.digest(terms)))
     }
 
     /// The digest of all live data and of the causal context, which records removals.
@@ -799,7 +817,8 @@ impl Entry {
     pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<Entry, WireError> {
         let mut cursor = Cursor::new(bytes);
         let context = CausalContext::decode(&mut cursor)?;
-        let entry = Entry::decode_store(&mut cursor, context, seed)?;
+        let mut entry = Entry { context, seed, ..Entry::default() };
+        entry.read_store(&mut cursor, Trust::Untrusted)?;
         cursor.end()?;
         Ok(entry)
     }
@@ -828,7 +847,12 @@ impl Entry {
         Ok(entry)
     }
 
-    fn read_store(&mut self, cursor: &mut Cursor<'_>, trust: Trust) -> Result<(), WireError> {
+    /// Decodes the live data into an entry that has none.
+    pub(super) fn read_store(
+        &mut self,
+        cursor: &mut Cursor<'_>,
+        trust: Trust,
+    ) -> Result<(), WireError> {
         for _ in 0..cursor.varint()? {
             let meta = decode_meta(cursor)?;
             if self.meta.last().is_some_and(|last| last.dot >= meta.dot) {
@@ -877,6 +901,11 @@ impl Entry {
                 CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
             })
     }
+}
+
+#[inline]
+fn exceeds_small(collection: &Collection) -> bool {
+    collection.size() > SMALL_SIZE_MAX || collection.len() > SMALL_LEN_MAX
 }
 
 /// Merges one element: `ours` from the replica with context `our`, `theirs` from the one with

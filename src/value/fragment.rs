@@ -34,6 +34,7 @@ use kvorum_base::time::{Dot, Hlc};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_causality::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
 
+use super::collection::Trust;
 use super::element::{OwnedName, kind_of, tag};
 use super::entry::Entry;
 use super::register::{decode_dot, encode_dot};
@@ -131,6 +132,7 @@ impl Fragment {
     }
 
     /// Reads a fragment from all of `bytes`; its elements are ordered by `seed`.
+    #[inline]
     pub fn decode(bytes: &[u8], seed: HashSeed) -> Result<Fragment, WireError> {
         let mut cursor = Cursor::new(bytes);
         let dot = decode_dot(&mut cursor)?;
@@ -140,22 +142,22 @@ impl Fragment {
             1 => Some(Hlc(cursor.u64()?)),
             _ => return Err(WireError::Malformed("previous write")),
         };
-        let others = decode_cloud(&mut cursor)?;
-        let repeated = others.iter().any(|mark| mark.dot == dot);
+        let mut dots = decode_cloud(&mut cursor)?;
+        let at = dots.iter().take_while(|mark| mark.dot < dot).count();
+        let repeated = dots.get(at).is_some_and(|mark| mark.dot == dot);
         if repeated || dot.hlc == Hlc::ZERO || prev.is_some_and(|prev| prev >= dot.hlc) {
             return Err(WireError::Malformed("dot of a fragment"));
         }
-        let mut context = CausalContext::new();
-        for mark in others.iter().chain([&own]) {
-            context.insert(mark.dot, mark.n);
-        }
-        let entry = Entry::decode_store(&mut cursor, context, seed)?;
-        let mut removed = Vec::new();
+        dots.insert(at, own);
+        // An entry is costly to move, so it is filled where it stays.
+        let entry = Entry { context: CausalContext::from_cloud(dots), seed, ..Entry::new() };
+        let mut fragment = Fragment { dot, prev, entry, removed: Vec::new() };
+        fragment.entry.read_store(&mut cursor, Trust::Untrusted)?;
         for _ in 0..cursor.varint()? {
             let kind = kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
-            removed.push((kind, OwnedName::from_slice(cursor.bytes()?)));
+            fragment.removed.push((kind, OwnedName::from_slice(cursor.bytes()?)));
         }
         cursor.end()?;
-        Ok(Fragment { dot, prev, entry, removed })
+        Ok(fragment)
     }
 }

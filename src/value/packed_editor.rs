@@ -2,16 +2,13 @@
 //! delta.
 //!
 //! It works on a copy of the leaf, so it can decline at any point: at concurrent values, a new
-//! author, or a collection that becomes empty or large. The [editor](super::editor) or the merge
-//! then takes over.
-//!
-//! Invariant: the entry, its digest and the decoded record equal theirs.
+//! author, or a collection that becomes large. See [`packed_value`](super::packed_value).
 
 use std::ops::Range;
 
 use bytes::BytesMut;
 
-use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::hash::Digest;
 use kvorum_base::id::Actor;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::unlikely;
@@ -28,44 +25,33 @@ use super::fragment::Fragment;
 use super::mutation::{Amount, Edit, Mutation};
 use super::packed_entry::PackedEntry;
 use super::packed_fragment::PackedFragment;
+use super::packed_value::{PackedChange, PackedWrite};
+use super::packed_vector::Component;
 use super::record::Record;
 use super::register::Sibling;
 use super::view::ValueKind;
 
-/// The buffers of a [`PackedEditor`], which are reused.
+/// The buffers of a write to a packed value, which are reused.
 #[derive(Debug, Default)]
 pub struct PackedBuffers {
     leaf: Leaf,
     actors: Vec<Actor>,
     compressed: Vec<u8>,
-    entry: Vec<u8>,
+    pub(super) entry: Vec<u8>,
     fragment: PackedFragment,
 }
 
 /// One write to a packed entry. Its methods return `None` to decline the write.
 #[derive(Debug)]
-pub struct PackedEditor<'a, 'b> {
+pub(super) struct PackedEditor<'a, 'b> {
     key: &'a [u8],
     entry: &'a PackedEntry<'a>,
     buffers: &'b mut PackedBuffers,
     meta: KeyMeta,
     /// The author's component of the version vector.
-    last: (CountedDot, Range<usize>),
+    last: Component,
     hasher: Option<TermHasher>,
     digest: Digest,
-}
-
-/// A packed entry after a write.
-#[derive(Debug)]
-pub struct PackedChange<'b> {
-    /// The encoded entry.
-    pub entry: &'b [u8],
-    /// The write's last dot.
-    pub dot: Dot,
-    /// What the write has added to the digest.
-    pub digest: Digest,
-    /// When the key expires.
-    pub expire_at: Option<UnixMs>,
 }
 
 /// The record that a local write needs, and its buffer.
@@ -79,38 +65,30 @@ enum RecordForm<'o> {
 type ElementSpan = (Range<usize>, Option<Dot>);
 
 impl<'a, 'b> PackedEditor<'a, 'b> {
-    /// Begins the write `dot`. `hashing` has the seed and the key's hash, if a digest is needed.
+    /// Begins a write.
     #[inline(always)]
-    pub fn open(
-        (key, entry): (&'a [u8], &'a PackedEntry<'a>),
-        dot: Dot,
-        hashing: Option<(HashSeed, u64)>,
+    pub(super) fn open(
+        entry: &'a PackedEntry<'a>,
+        &PackedWrite { key, dot, hasher }: &PackedWrite<'a>,
         buffers: &'b mut PackedBuffers,
     ) -> Option<Self> {
-        let last = entry.component_of(dot.actor)?;
+        let last = entry.vector.component_before(dot)?;
         buffers.actors.clear();
         for actor in entry.actors() {
             buffers.actors.push(actor);
         }
-        if last.0.dot.hlc >= dot.hlc || entry.meta.kind == ValueKind::Stream {
+        // Encoding several leaves as one may have lengthened their timestamps beyond the limit.
+        if entry.meta.kind == ValueKind::Stream || entry.leaf.bytes.len() > SMALL_SIZE_MAX {
             return None;
         }
         buffers.leaf.refill(entry.leaf, entry.count);
-        let hasher = hashing.map(|(seed, key_hash)| TermHasher { seed, key_hash });
-        Some(PackedEditor {
-            key,
-            entry,
-            buffers,
-            meta: entry.meta,
-            last,
-            hasher,
-            digest: Digest::NONE,
-        })
+        let digest = hasher.filter(|_| entry.is_new()).map_or(Digest::NONE, |it| it.meta(dot));
+        Some(PackedEditor { key, entry, buffers, meta: entry.meta, last, hasher, digest })
     }
 
     /// Applies a local write. With a buffer, appends its record.
     #[inline]
-    pub fn apply(
+    pub(super) fn apply(
         &mut self,
         mutation: &Mutation<'_>,
         (dot, now): (Dot, UnixMs),
@@ -118,8 +96,12 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     ) -> Option<()> {
         let is_due = |at: Option<UnixMs>| at.is_some_and(|at| at <= now);
         let (n, mut next) = (self.last.0.n.saturating_add(1), dot);
-        let is_compact = matches!(mutation, Mutation::Edit(edits)
-            if !matches!(edits.single(), None | Some(Edit::Add { .. })));
+        // A compact delta cannot create or remove the metadata.
+        let is_compact = matches!(mutation, Mutation::Edit(edits) if match edits.single() {
+            None | Some(Edit::Add { .. }) => false,
+            Some(Edit::Remove { .. } | Edit::RemoveRange { .. }) => self.entry.count > 1,
+            Some(_) => !self.entry.is_new(),
+        });
         let mut record = match out {
             None => RecordForm::None,
             Some(out) if is_compact => RecordForm::Compact(out),
@@ -137,8 +119,12 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
                 if edits.kind == self.meta.kind && edits.size() <= SMALL_SIZE_MAX =>
             {
                 // The first dot of a new collection is that of its metadata.
-                next.hlc.0 += u64::from(self.entry.count == 0);
-                for edit in edits.iter() {
+                next.hlc.0 += u64::from(self.entry.is_new());
+                for (nth, edit) in edits.iter().enumerate() {
+                    // An emptied leaf would need another origin.
+                    if unlikely!(nth > 0 && self.is_empty()) {
+                        return None;
+                    }
                     let write = CountedDot { dot: next, n };
                     next.hlc.0 += u64::from(self.edit(edit, write, &mut record)?);
                 }
@@ -148,10 +134,15 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         let last = CountedDot { dot: Dot::new(dot.hlc.max(Hlc(next.hlc.0 - 1)), dot.actor), n };
         if let RecordForm::Fragment(out) = record {
             let write = (self.last.0.dot.hlc, dot, last);
-            self.buffers.fragment.encode((self.key, self.entry), write, &self.meta, out)?;
+            let meta = (!self.is_empty()).then_some(&self.meta);
+            self.buffers.fragment.encode((self.key, self.entry), write, meta, out)?;
         }
         self.last.0 = last;
         Some(())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.buffers.leaf.count == 0
     }
 
     fn set_meta(&mut self, meta: KeyMeta) {
@@ -204,7 +195,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         match record {
             RecordForm::None => {}
             RecordForm::Compact(out) => {
-                let replaced = span.1.map(|old| self.entry.counted(old, dot.actor));
+                let replaced = span.1.map(|old| self.entry.vector.counted(old, dot.actor));
                 let (prev, value) = (self.last.0.dot.hlc, value.map(|value| (value, None)));
                 CompactDeltaRef { dot, n, prev, replaced: replaced.as_slice(), kind, name, value }
                     .encode_record(self.key, out);
@@ -269,7 +260,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
     }
 
     /// Merges a delta that is its author's next write, and has seen the values that it meets.
-    pub fn merge(&mut self, record: &Record<'_>) -> Option<()> {
+    pub(super) fn merge(&mut self, record: &Record<'_>) -> Option<()> {
         let delta = match record {
             Record::Compact(delta) => delta,
             Record::Delta(fragment) => return self.merge_fragment(fragment),
@@ -283,27 +274,23 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         }
         let old = self.replace(&delta.name, delta.value.map(|(value, _)| (delta.dot, value)))?;
         self.last.0 = CountedDot { dot: delta.dot, n: delta.n };
-        delta.replaced.iter().map(|mark| mark.dot).eq(old).then_some(())
+        (delta.replaced.iter().map(|mark| mark.dot).eq(old) && !self.is_empty()).then_some(())
     }
 
     fn merge_fragment(&mut self, fragment: &Fragment) -> Option<()> {
         let (part, dot, kind) = (fragment.entry(), fragment.dot(), self.meta.kind);
-        let (seen, entry, last) = (part.context(), self.entry, self.last.0.dot);
+        let (seen, last) = (part.context(), self.last.0.dot);
         let is_new = |one: Dot| one.actor == dot.actor && last < one && one <= dot;
-        let is_known = |one: Dot| {
-            entry.vector().any(|(last, _)| last.dot.actor == one.actor && last.dot >= one)
-        };
-        if fragment.prev()? > last.hlc
-            || !part.string.is_empty()
-            || !seen.cloud().iter().all(|mark| is_new(mark.dot) || is_known(mark.dot))
-        {
-            return None;
-        }
-        match (&part.meta[..], seen.contains(self.meta.dot)) {
-            ([], false) => {}
-            (&[meta], true) if meta.kind == kind && is_new(meta.dot) => self.set_meta(meta),
+        self.last.0 = self.entry.vector.advanced_by(last, fragment)?;
+        let removes_meta = match (&part.meta[..], seen.contains(self.meta.dot)) {
+            _ if !part.string.is_empty() => return None,
+            ([], is_seen) => is_seen,
+            (&[meta], true) if meta.kind == kind && is_new(meta.dot) => {
+                self.set_meta(meta);
+                false
+            }
             _ => return None,
-        }
+        };
         let mut merge = |name: &[u8], cell: Option<&Cell<'_>>| {
             let new = match cell {
                 None => None,
@@ -331,8 +318,7 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         let mut removed = fragment.removed().iter();
         is_merged =
             is_merged && removed.all(|(of, name)| *of == kind && merge(name, None).is_some());
-        self.last.0 = CountedDot { dot, n: fragment.n() };
-        is_merged.then_some(())
+        (is_merged && removes_meta == self.is_empty()).then_some(())
     }
 
     /// Replaces or removes an element, and returns the dot that it had.
@@ -346,14 +332,17 @@ impl<'a, 'b> PackedEditor<'a, 'b> {
         Some(span.1)
     }
 
-    /// Encodes the changed entry.
+    /// Encodes the changed entry, which is a tombstone if no element is left.
     #[inline(always)]
-    pub fn finish(self) -> PackedChange<'b> {
+    pub(super) fn finish(self) -> PackedChange<'b> {
         let PackedBuffers { leaf, entry, .. } = self.buffers;
-        entry.clear();
-        self.entry.encode_changed(&self.last, &self.meta, leaf, entry);
-        let (dot, expire_at) = (self.last.0.dot, self.meta.specified_expiry());
-        PackedChange { entry, dot, digest: self.digest, expire_at }
+        let PackedEditor { last, meta, digest, .. } = self;
+        if leaf.count == 0 {
+            let digest = self.hasher.map_or(digest, |it| digest.minus(it.meta(meta.dot)));
+            return PackedChange::tombstone(self.entry.vector, &last, digest, entry);
+        }
+        self.entry.encode_changed(&last, &meta, leaf, entry);
+        PackedChange { entry, dot: last.0.dot, digest, meta: Some(meta), has_history: false }
     }
 
     fn find(&self, name: &[u8]) -> Option<ElementSpan> {
@@ -415,6 +404,5 @@ fn write(
         None => old.map(|_| CellUpdate::Remove)?,
     };
     leaf.write(context, bytes.start, bytes.end, name, &new);
-    ((1..=SMALL_LEN_MAX).contains(&(leaf.count as usize)) && leaf.bytes.len() <= SMALL_SIZE_MAX)
-        .then_some(())
+    (leaf.count as usize <= SMALL_LEN_MAX && leaf.bytes.len() <= SMALL_SIZE_MAX).then_some(())
 }

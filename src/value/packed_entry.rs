@@ -8,32 +8,29 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use kvorum_base::hash::HashSeed;
+use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::Actor;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
-use kvorum_base::unlikely;
-use kvorum_base::wire::{StackBuffer, WireWrite, append_pieces};
-use kvorum_causality::context::CountedDot;
+use kvorum_base::wire::{StackBuffer, WireWrite};
 
 use super::collection::Collection;
-use super::collection::cell::{score_of, to_element};
+use super::collection::cell::{digest_of, score_of, to_element};
 use super::collection::leaf::{
     ACTORS_MAX, Leaf, LeafContext, LeafItem, LeafView, skip_varint, varint,
 };
 use super::collection::score_index::compare_members;
 use super::collection::value_scan::ValueVisitor;
 use super::collection_view::CollectionView;
+use super::digest::TermHasher;
 use super::element::{Element, FIRST_STEP, tag};
 use super::entry::{Entry, KeyMeta, encode_meta};
-use super::register::encode_dot;
+use super::packed_vector::{Component, DOT_SIZE, PackedVector, take};
 use super::view::{KeyView, ValueKind, ViewValue};
 
 /// The parts of a packed entry.
 #[derive(Clone, Copy, Debug)]
 pub struct PackedEntry<'a> {
-    bytes: &'a [u8],
-    /// The offset at which the version vector ends.
-    vector_end: usize,
+    pub(super) vector: PackedVector<'a>,
     pub(super) meta: KeyMeta,
     /// The bytes between the metadata and the number of elements.
     pub(super) layout: &'a [u8],
@@ -41,26 +38,12 @@ pub struct PackedEntry<'a> {
     pub(super) count: u32,
 }
 
-/// Bytes of an actor and a timestamp.
-const DOT_SIZE: usize = size_of::<u32>() + size_of::<u64>();
-
-#[inline]
-fn take<const N: usize>(bytes: &[u8], at: &mut usize) -> [u8; N] {
-    *at += N;
-    *bytes[..*at].last_chunk().expect("a packed entry is complete")
-}
-
 impl<'a> PackedEntry<'a> {
     /// Finds the parts in the encoding of an entry that [is packed](Entry::is_packable).
     pub fn new(bytes: &'a [u8]) -> PackedEntry<'a> {
-        let at = &mut 0;
-        for _ in 0..varint(bytes, at) {
-            *at += DOT_SIZE;
-            skip_varint(bytes, at);
-        }
-        let vector_end = *at;
-        // The numbers of single dots and of metadata versions.
-        *at += 2;
+        let vector = PackedVector::of(bytes);
+        // Skips the numbers of single dots and of metadata versions.
+        let at = &mut (vector.bytes.len() + 2);
         let [hlc @ .., a, b, c, d, tag] = take::<{ DOT_SIZE + 1 }>(bytes, at);
         let (hlc, actor) = (Hlc(u64::from_le_bytes(hlc)), Actor(u32::from_le_bytes([a, b, c, d])));
         let kind = ValueKind::ALL[usize::from(tag & 0x7F)];
@@ -74,36 +57,32 @@ impl<'a> PackedEntry<'a> {
         skip_varint(bytes, at);
         let meta = KeyMeta { dot: Dot::new(hlc, actor), kind, expire_at };
         let leaf = LeafView { bytes: &bytes[*at..], hlc: origin, lower };
-        PackedEntry { bytes, vector_end, meta, layout, leaf, count }
+        PackedEntry { vector, meta, layout, leaf, count }
     }
 
-    /// The encoding of a collection that `dot` creates, before it has an element.
-    pub fn encode_empty(kind: ValueKind, dot: Dot) -> StackBuffer {
-        let mut out = StackBuffer::new();
-        out.put_u8(1);
-        out.put_u32(dot.actor.0);
-        out.put_u64(0);
-        // No writes, no single dots and one metadata version.
-        out.put(&[0, 0, 1]);
-        encode_dot(&mut out, dot);
-        out.put(&[tag(kind), 1, tag(kind), 1]);
-        out.put_u32(dot.actor.0);
-        out.put_u64(dot.hlc.0);
+    /// The collection that `dot` creates over a tombstone, before it has an element.
+    pub(super) fn empty(
+        vector: PackedVector<'a>,
+        kind: ValueKind,
+        dot: Dot,
+        layout: &'a mut StackBuffer,
+    ) -> PackedEntry<'a> {
+        // The origin is the first element's, which gets the dot after that of the metadata.
+        let mut leaf = LeafView { bytes: &[], hlc: dot.hlc.0 + 1, lower: 0 };
+        layout.put(&[1, tag(kind), 1]);
+        layout.put_u32(dot.actor.0);
+        layout.put_u64(leaf.hlc);
         if kind.is_ordered_by_name() {
-            out.put_u64(FIRST_STEP);
+            leaf.lower = FIRST_STEP;
+            layout.put_u64(leaf.lower);
         }
-        out.put(&[0, 0]);
-        out
+        let meta = KeyMeta { dot, kind, expire_at: None };
+        PackedEntry { vector, meta, layout: layout.bytes(), leaf, count: 0 }
     }
 
-    /// Bytes of the entry.
-    pub const fn size(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// Bytes of its elements.
-    pub const fn elements_size(&self) -> usize {
-        self.leaf.bytes.len()
+    /// Whether it is an [empty](Self::empty) collection that is being created.
+    pub(super) const fn is_new(&self) -> bool {
+        self.count == 0
     }
 
     /// When the key expires.
@@ -111,41 +90,17 @@ impl<'a> PackedEntry<'a> {
         self.meta.specified_expiry()
     }
 
-    /// The components of the version vector, and where each has its timestamp and write count.
-    #[inline]
-    pub(super) fn vector(&self) -> impl Iterator<Item = (CountedDot, Range<usize>)> {
-        let (bytes, mut at) = (self.bytes, 0);
-        (0..varint(bytes, &mut at)).map(
-            #[inline(always)]
-            move |_| {
-                let (actor, start) = (Actor(u32::from_le_bytes(take(bytes, &mut at))), at);
-                let dot = Dot::new(Hlc(u64::from_le_bytes(take(bytes, &mut at))), actor);
-                (CountedDot { dot, n: varint(bytes, &mut at) as u32 }, start..at)
-            },
-        )
-    }
-
-    /// The component of one actor. Unlike `Iterator::find`, the loop is always inlined.
-    #[inline(always)]
-    pub(super) fn component_of(&self, actor: Actor) -> Option<(CountedDot, Range<usize>)> {
-        let mut vector = self.vector();
-        loop {
-            let component = vector.next()?;
-            if component.0.dot.actor == actor {
-                return Some(component);
-            }
+    /// As [`Entry::digest`].
+    pub(super) fn digest(&self, hasher: TermHasher) -> Digest {
+        let (kind, mut actors) = (self.meta.kind, [Actor(0); ACTORS_MAX]);
+        actors.iter_mut().zip(self.actors()).for_each(|(slot, actor)| *slot = actor);
+        let (mut sum, mut at) = (hasher.meta(self.meta.dot), 0);
+        while at < self.leaf.bytes.len() {
+            let item = self.leaf.item(LeafContext { kind, actors: &actors }, at);
+            (sum, at) =
+                (sum.plus(digest_of(hasher, kind, item.name.bytes(), &item.cell)), item.end);
         }
-    }
-
-    /// A dot with its write count, as far as that is known after a write of `author`; or else 0.
-    #[inline]
-    pub(super) fn counted(&self, dot: Dot, author: Actor) -> CountedDot {
-        CountedDot { dot, n: if dot.actor == author { 0 } else { self.write_count(dot) } }
-    }
-
-    #[cold]
-    fn write_count(&self, dot: Dot) -> u32 {
-        self.vector().find(|(last, _)| last.dot == dot).map_or(0, |(last, _)| last.n)
+        sum
     }
 
     /// The collection's actor table.
@@ -155,37 +110,21 @@ impl<'a> PackedEntry<'a> {
         table.iter().map(|one| Actor(u32::from_le_bytes(*one)))
     }
 
-    /// Appends the entry with another component of its [vector](Self::vector), metadata and leaf.
+    /// Replaces `out` by the entry with another component of its vector, metadata and leaf.
     #[inline(always)]
     pub(super) fn encode_changed(
         &self,
-        (last, at): &(CountedDot, Range<usize>),
+        last: &Component,
         meta: &KeyMeta,
         leaf: &Leaf,
         out: &mut Vec<u8>,
     ) {
-        let mut fields = StackBuffer::new();
-        fields.put_u64(last.dot.hlc.0);
-        fields.put_varint(last.n.into());
-        let meta_at = fields.bytes().len();
-        let layout_end = self.layout.as_ptr_range().end.addr() - self.bytes.as_ptr().addr();
-        let is_same = meta.dot == self.meta.dot;
-        if unlikely!(!is_same) {
-            encode_meta(&mut fields, meta);
-        }
-        let sizes_at = fields.bytes().len();
-        fields.put_varint(leaf.count.into());
-        fields.put_varint(leaf.bytes.len() as u64);
-        let (old, new) = (self.bytes, fields.bytes());
-        let (before, last, sizes) = (&old[..at.start], &new[..meta_at], &new[sizes_at..]);
-        if unlikely!(!is_same) {
-            let (others, meta) = (&old[at.end..self.vector_end + 2], &new[meta_at..sizes_at]);
-            return append_pieces(
-                out,
-                &[before, last, others, meta, self.layout, sizes, &leaf.bytes],
-            );
-        }
-        append_pieces(out, &[before, last, &old[at.end..layout_end], sizes, &leaf.bytes]);
+        self.vector.encode_changed(last, out);
+        out.put_u8(1);
+        encode_meta(out, meta);
+        out.put(self.layout);
+        out.put_varint(leaf.count.into());
+        out.put_bytes(&leaf.bytes);
     }
 
     /// What commands see at `now`.
@@ -212,7 +151,7 @@ impl<'a> PackedEntry<'a> {
     /// Decodes it into `entry`, whose allocations are reused.
     pub fn unpack_into(&self, entry: &mut Entry, seed: HashSeed) {
         entry.context.clear();
-        self.vector().for_each(|(last, _)| entry.context.push_component(last));
+        self.vector.components().for_each(|(last, _)| entry.context.push_component(last));
         entry.seed = seed;
         entry.start_collection(self.meta);
         entry.collections[0].refill((self.meta.kind, seed), self.actors(), (self.leaf, self.count));

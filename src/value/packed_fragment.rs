@@ -61,12 +61,15 @@ impl PackedFragment {
         &mut self,
         (key, entry): (&[u8], &PackedEntry<'_>),
         write @ (_, first, _): WriteSpan,
-        meta: &KeyMeta,
+        meta: Option<&KeyMeta>,
         out: &mut BytesMut,
     ) -> Option<()> {
         let PackedFragment { replaced, written, removed } = self;
-        let meta = Some(meta).filter(|meta| meta.dot != entry.meta.dot);
-        replaced.extend(meta.map(|_| entry.meta.dot));
+        let is_replaced = meta.is_none_or(|meta| meta.dot != entry.meta.dot);
+        if is_replaced {
+            replaced.push(entry.meta.dot);
+        }
+        let meta = meta.filter(|_| is_replaced || entry.is_new());
         replaced.sort_unstable();
         if written.0 > 0 && removed.0 > 0
             || replaced.last().is_some_and(|dot| *dot >= first)
@@ -74,7 +77,7 @@ impl PackedFragment {
         {
             return None;
         }
-        let counted = |dot| entry.counted(dot, first.actor);
+        let counted = |dot| entry.vector.counted(dot, first.actor);
         encode_fragment_head(out, key, write, (replaced, &counted), meta);
         if written.0 > 0 {
             out.put(entry.layout);

@@ -31,7 +31,7 @@ use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::limits::KEY_SIZE_MAX;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
-use kvorum_causality::context::decode_n;
+use kvorum_causality::context::{CountedDot, decode_n};
 use kvorum_causality::summary::EntrySummary;
 
 #[cfg(any(test, feature = "simulation"))]
@@ -112,6 +112,13 @@ impl Record<'_> {
         let prev = Dot::new(fragment.prev()?, fragment.dot().actor);
         let mut dots = fragment.entry().context().cloud().iter().map(|mark| mark.dot);
         dots.find(|dot| dot.actor == prev.actor && *dot > prev)
+    }
+
+    /// The version vector of a tombstone without single dots.
+    #[inline]
+    pub fn tombstone_vector(&self) -> Option<&[CountedDot]> {
+        let Record::FullState(state) = self else { return None };
+        (!state.is_live() && state.context.cloud().is_empty()).then(|| state.context.vector())
     }
 
     /// The same record, with a compact delta as a fragment.

@@ -224,7 +224,7 @@ impl Sibling {
     }
 
     /// Takes each actor's increment from `other` if it is newer than ours.
-    fn merge(&mut self, other: &Sibling) {
+    pub(super) fn merge(&mut self, other: &Sibling) {
         for inc in &other.increments {
             match self.increments.binary_search_by_key(&inc.actor, |ours| ours.actor) {
                 Ok(at) if self.increments[at].hlc < inc.hlc => self.increments[at] = *inc,
@@ -240,6 +240,67 @@ impl Sibling {
             CounterBase::Zero => 0,
             CounterBase::Value(stored) => stored.bytes.len(),
         }
+    }
+
+    /// Estimates its encoded size.
+    pub(super) fn size(&self) -> usize {
+        18 + self.stored_len() + 16 * self.increments.len()
+    }
+
+    /// Appends its bytes.
+    pub(super) fn encode(&self, out: &mut impl WireWrite) {
+        encode_dot(out, self.dot);
+        let expires = if self.expire_at.is_some() { EXPIRES } else { 0 };
+        let form = match &self.base {
+            CounterBase::Zero => 0,
+            CounterBase::Value(stored) => 1 + u8::from(stored.lz4),
+        };
+        out.put_u8(form | expires);
+        if let Some(at) = self.expire_at {
+            out.put_varint(at.0);
+        }
+        match &self.base {
+            CounterBase::Zero => {}
+            CounterBase::Value(stored) => {
+                if stored.lz4 {
+                    out.put_varint(u64::from(stored.raw_len));
+                }
+                out.put_bytes(&stored.bytes);
+            }
+        }
+        out.put_varint(self.increments.len() as u64);
+        for inc in &self.increments {
+            out.put_u32(inc.actor.0);
+            out.put_u64(inc.hlc.0);
+            encode_amount(out, inc.sum);
+        }
+    }
+
+    /// Decodes one value, rejecting non-canonical input.
+    #[inline(always)]
+    pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<Sibling, WireError> {
+        let dot = decode_dot(cursor)?;
+        let form = cursor.u8()?;
+        let expires = form & EXPIRES != 0;
+        let expire_at = if expires { Some(UnixMs(cursor.varint()?)) } else { None };
+        let base = match form & !EXPIRES {
+            0 => CounterBase::Zero,
+            form @ (1 | 2) => {
+                CounterBase::Value(PackedBuf::copy(&decode_packed(cursor, form == 2)?))
+            }
+            _ => return Err(WireError::Malformed("form of a value")),
+        };
+        let mut sibling = Sibling { expire_at, ..Sibling::new(dot, base) };
+        for _ in 0..cursor.varint()? {
+            let actor = Actor(cursor.u32()?);
+            let hlc = Hlc(cursor.u64()?);
+            if sibling.increments.last().is_some_and(|last| last.actor >= actor) {
+                return Err(WireError::Malformed("order of increments"));
+            }
+            let sum = decode_amount(cursor)?;
+            sibling.increments.push(Increment { actor, hlc, sum });
+        }
+        Ok(sibling)
     }
 
     /// Heap bytes.
@@ -466,41 +527,14 @@ impl Register {
 
     /// Estimates the size of [`Register::encode`]'s output.
     pub(super) fn size(&self) -> usize {
-        let size = |sibling: &Sibling| 18 + sibling.stored_len() + 16 * sibling.increments.len();
-        self.siblings.iter().map(size).sum()
+        self.siblings.iter().map(Sibling::size).sum()
     }
 
     /// Appends the register's bytes.
     #[inline(never)] // Common requests skip it.
     pub(super) fn encode(&self, out: &mut impl WireWrite) {
         out.put_varint(self.siblings.len() as u64);
-        for sibling in &self.siblings {
-            encode_dot(out, sibling.dot);
-            let expires = if sibling.expire_at.is_some() { EXPIRES } else { 0 };
-            let form = match &sibling.base {
-                CounterBase::Zero => 0,
-                CounterBase::Value(stored) => 1 + u8::from(stored.lz4),
-            };
-            out.put_u8(form | expires);
-            if let Some(at) = sibling.expire_at {
-                out.put_varint(at.0);
-            }
-            match &sibling.base {
-                CounterBase::Zero => {}
-                CounterBase::Value(stored) => {
-                    if stored.lz4 {
-                        out.put_varint(u64::from(stored.raw_len));
-                    }
-                    out.put_bytes(&stored.bytes);
-                }
-            }
-            out.put_varint(sibling.increments.len() as u64);
-            for inc in &sibling.increments {
-                out.put_u32(inc.actor.0);
-                out.put_u64(inc.hlc.0);
-                encode_amount(out, inc.sum);
-            }
-        }
+        self.siblings.iter().for_each(|sibling| sibling.encode(out));
     }
 
     /// Whether a value in this valid encoding may have an expiry time.
@@ -522,28 +556,8 @@ impl Register {
     pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<Register, WireError> {
         let mut register = Register::default();
         for _ in 0..cursor.varint()? {
-            let dot = decode_dot(cursor)?;
-            let form = cursor.u8()?;
-            let expires = form & EXPIRES != 0;
-            let expire_at = if expires { Some(UnixMs(cursor.varint()?)) } else { None };
-            let base = match form & !EXPIRES {
-                0 => CounterBase::Zero,
-                form @ (1 | 2) => {
-                    CounterBase::Value(PackedBuf::copy(&decode_packed(cursor, form == 2)?))
-                }
-                _ => return Err(WireError::Malformed("form of a value")),
-            };
-            let mut sibling = Sibling { expire_at, ..Sibling::new(dot, base) };
-            for _ in 0..cursor.varint()? {
-                let actor = Actor(cursor.u32()?);
-                let hlc = Hlc(cursor.u64()?);
-                if sibling.increments.last().is_some_and(|last| last.actor >= actor) {
-                    return Err(WireError::Malformed("order of increments"));
-                }
-                let sum = decode_amount(cursor)?;
-                sibling.increments.push(Increment { actor, hlc, sum });
-            }
-            if register.siblings.last().is_some_and(|last| last.dot >= dot) {
+            let sibling = Sibling::decode(cursor)?;
+            if register.siblings.last().is_some_and(|last| last.dot >= sibling.dot) {
                 return Err(WireError::Malformed("order of siblings"));
             }
             register.siblings.push(sibling);

@@ -6,6 +6,7 @@ use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::time::{Dot, UnixMs};
 use kvorum_ring::database::{Database, flush_marker_scope};
 use kvorum_value::entry::Entry;
+use kvorum_value::packed_value::decode_tombstone;
 use kvorum_value::plain_string::PlainString;
 use kvorum_value::record::{encoded_size, plain_size};
 
@@ -203,6 +204,12 @@ impl BlockStats {
         BlockStats { live, database: Database::of(key), expire_at, stored, ..BlockStats::NONE }
     }
 
+    /// The same for a tombstone.
+    #[inline]
+    pub(super) fn of_tombstone(key: &[u8], len: usize) -> BlockStats {
+        BlockStats { live: false, has_history: true, ..BlockStats::of_packed(key, len, None) }
+    }
+
     /// The same with a digest that the caller has computed, and the block's footprint.
     pub(super) fn with_digest(
         digest: Digest,
@@ -273,9 +280,14 @@ impl BlockStats {
             Encoding::ColdPlain(cold) => {
                 BlockStats::of_plain(seed, hash, key, &cold.plain, cold.len, block)
             }
-            Encoding::Entry(bytes) => {
-                BlockStats::of_entry(seed, hash, key, &decoded(bytes), bytes.len(), block)
-            }
+            Encoding::Entry(bytes) => match decode_tombstone(bytes) {
+                Some(last) => BlockStats {
+                    size: block.footprint(),
+                    last_writes: LastWrites::One(last.dot),
+                    ..BlockStats::of_tombstone(key, bytes.len())
+                },
+                None => BlockStats::of_entry(seed, hash, key, &decoded(bytes), bytes.len(), block),
+            },
             Encoding::Large(entry) => {
                 BlockStats::of_large(entry.digest(seed, hash), key, entry, block.overhead())
             }

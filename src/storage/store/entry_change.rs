@@ -11,27 +11,21 @@
 
 use std::cell::RefCell;
 
-use bytes::BytesMut;
-
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
 use crate::store::state_parts::StateOrigin;
 use kvorum_anti_entropy::merkle::bucket_of;
 use kvorum_base::hash::{Digest, HashSeed};
-use kvorum_base::time::Dot;
 use kvorum_base::unlikely;
-use kvorum_value::apply::ApplyError;
 use kvorum_value::editor::Editor;
 use kvorum_value::entry::Entry;
-use kvorum_value::mutation::Mutation;
 use kvorum_value::packed_entry::PackedEntry;
 use kvorum_value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
 use kvorum_value::string_patch::PATCHED_SIZE_MIN;
 
-use super::accounting::{BlockStats, ElementChange, decoded};
+use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding};
 use super::concurrent_rewrite::capture_change;
-use super::dependent_write::PeerFormats;
 use super::shared_string::long_plain;
 use super::vnode_write::{LoggableRecord, VnodeWrite};
 use super::{VnodeLog, VnodeState};
@@ -47,6 +41,12 @@ struct ChangeBuffers {
 
 thread_local! {
     static BUFFERS: RefCell<ChangeBuffers> = RefCell::default();
+}
+
+/// Calls `edit` with this thread's editor.
+#[inline]
+pub(super) fn with_editor<T>(edit: impl FnOnce(&mut Editor) -> T) -> T {
+    BUFFERS.with_borrow_mut(|buffers| edit(&mut buffers.editor))
 }
 
 /// The form in which an entry is stored.
@@ -99,56 +99,6 @@ impl VnodeWrite<'_> {
         BUFFERS.with_borrow_mut(|buffers| self.change_with(hash, key, buffers, change));
     }
 
-    /// Applies a replica's own write of one element of a large collection, and appends its record.
-    /// The entry keeps its form, so little is accounted for. `None` if nothing was done.
-    #[inline(never)] // Keeps its hot caller short.
-    pub(super) fn edit_large(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        change: &Mutation<'_>,
-        dot: Dot,
-        out: &mut BytesMut,
-    ) -> Option<Result<(), ApplyError>> {
-        let (Mutation::Edit(edits), PeerFormats::All, None) =
-            (change, self.store.peer_formats(), &self.vnode.concurrent_rewrite)
-        else {
-            return None;
-        };
-        let (seed, hashes, start) = (self.seed(), !self.store.is_single_node(), out.len());
-        let horizon = self.expiry_horizon();
-        // The first change after a State frame has to be noted in the block.
-        let block = self
-            .table
-            .find_mut(hash, key, &mut self.vnode.scans)
-            .filter(|block| !block.has_no_deltas())?;
-        let (entry, overhead) = block.large_with_overhead()?;
-        if !Editor::changes_one_of_many(entry, edits, horizon) {
-            return None;
-        }
-        let stats_of = |entry: &Entry| {
-            let sizes = entry.sizes();
-            let digest = if hashes { entry.digest(seed, hash) } else { Digest::NONE };
-            (digest, sizes.0, overhead.with(sizes))
-        };
-        let (old_digest, old_len, old_size) = stats_of(entry);
-        entry.set_seed(seed);
-        let apply = |buffers: &mut ChangeBuffers| {
-            buffers.editor.apply(entry, change, dot, Some((key, &mut *out)))
-        };
-        let applied = BUFFERS.with_borrow_mut(apply);
-        let (digest, len, size) = stats_of(entry);
-        if applied.is_ok() {
-            self.journal.append_bytes(FrameKind::Join, &out[start..]);
-        }
-        if self.vnode.is_only_replica {
-            out.truncate(start);
-        }
-        let digest = hashes.then(|| digest.minus(old_digest));
-        let change = ElementChange { dot, digest, len: (old_len, len), size: (old_size, size) };
-        self.reaccount_elements((hash, key), &change);
-        Some(applied)
-    }
-
     fn change_with<'r>(
         &mut self,
         hash: u64,
@@ -156,6 +106,8 @@ impl VnodeWrite<'_> {
         ChangeBuffers { entry, state, editor }: &mut ChangeBuffers,
         change: &mut dyn FnMut(&mut Entry, &mut Editor) -> Option<LoggableRecord<'r>>,
     ) {
+        #[cfg(test)]
+        super::tests::in_place::HAS_DECODED.set(true);
         let (seed, defers_digest) = (self.seed(), self.store.is_single_node());
         let mut block = self.table.find_mut(hash, key, &mut self.vnode.scans);
         if block

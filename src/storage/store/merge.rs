@@ -73,10 +73,9 @@ impl VnodeWrite<'_> {
         }
         let seed = self.seed();
         let hash = seed.hash_key(key);
-        if let (Some(dot), None) = (record.delta_dot(), &cleared)
+        if cleared.is_none()
             && sender_watermark.is_none()
-            && record.first_delta_dot().is_some_and(|first| !self.vnode.gc.watermark.covers(first))
-            && self.merge_packed((hash, key), dot, record, bytes)
+            && self.merge_in_place((hash, key), record, bytes)
         {
             return MergeOutcome::Changed;
         }
@@ -89,6 +88,11 @@ impl VnodeWrite<'_> {
                 None => PlainMerge::Replace,
                 Some(Encoding::Plain(existing)) => merge_plain(&existing, incoming),
                 Some(Encoding::ColdPlain(stub)) => merge_plain(&stub.plain, incoming),
+                Some(Encoding::Entry(entry))
+                    if self.tombstone_before(entry, incoming.dot).is_some() =>
+                {
+                    PlainMerge::Replace
+                }
                 Some(Encoding::Entry(_) | Encoding::Large(_) | Encoding::ColdEntry(_)) => {
                     PlainMerge::NeedsEntry
                 }
@@ -161,6 +165,19 @@ impl VnodeWrite<'_> {
         });
         self.vnode.hlc = self.vnode.hlc.max(hlc_max);
         merged
+    }
+
+    /// Merges a delta or a tombstone whose write is above the GC watermark, if that needs no general
+    /// merge. Returns `false` if nothing was done.
+    #[inline]
+    fn merge_in_place(&mut self, key: (u64, &[u8]), record: &Record<'_>, bytes: &[u8]) -> bool {
+        let deletion = record.tombstone_vector().and_then(|all| Some(all.iter().max()?.dot));
+        let Some(dot) = record.delta_dot().or(deletion) else { return false };
+        let first = record.first_delta_dot().or(deletion);
+        first.is_some_and(|first| !self.vnode.gc.watermark.covers(first))
+            && (self.merge_packed(key, dot, record, bytes)
+                || self.merge_large(key, dot, record, bytes)
+                || self.merge_plain_deletion(key, record))
     }
 }
 

@@ -8,6 +8,9 @@
 //! vnode_read          reads under a vnode's lock
 //! vnode_write         writes under a vnode's lock
 //! entry_change        changing an entry where it is stored
+//! packed_change       the same without decoding it
+//! large_change        the same for one element of a large collection
+//! plain_tombstone     deleting a plain string, and setting it again
 //! merge               merging records from peers
 //! gc_watermark        garbage collection of tombstones and expired keys
 //! flush_marker        FLUSHALL and FLUSHDB
@@ -55,6 +58,7 @@ pub(crate) mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
 pub mod key_counts;
+mod large_change;
 pub(crate) mod largest_keys;
 mod lazy_free;
 pub mod loaded_values;
@@ -65,6 +69,7 @@ pub mod no_touch;
 pub mod off_lock_write;
 mod packed_change;
 mod page_file;
+mod plain_tombstone;
 pub mod point_in_time;
 mod shard_pair;
 mod shared_string;

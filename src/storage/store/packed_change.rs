@@ -1,4 +1,4 @@
-//! Logs and stores what the [packed editor](kvorum_value::packed_editor) makes of a block. What it
+//! Logs and stores the change of a [packed value](kvorum_value::packed_value). A write that it
 //! declines goes to [`entry_change`](super::entry_change).
 
 use std::cell::RefCell;
@@ -7,18 +7,20 @@ use bytes::BytesMut;
 
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
-use kvorum_base::branch_hint::cold_path;
-use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::time::{Dot, Hlc};
 use kvorum_base::unlikely;
+use kvorum_causality::context::CountedDot;
+use kvorum_ring::database::flush_marker_scope;
+use kvorum_value::entry::KeyMeta;
 use kvorum_value::mutation::Mutation;
-use kvorum_value::packed_editor::{PackedBuffers, PackedChange, PackedEditor};
-use kvorum_value::packed_entry::PackedEntry;
+use kvorum_value::packed_editor::PackedBuffers;
+use kvorum_value::packed_value::{PackedChange, PackedValue, PackedWrite, encode_tombstone};
 use kvorum_value::record::{Record, encode_entry_bytes, encoded_size};
 use kvorum_value::view::ValueKind;
 
 use super::VnodeLog;
-use super::accounting::{BlockStats, ElementChange, LastWrites};
-use super::block::Block;
+use super::accounting::{BlockStats, ElementChange, LastWrites, decoded};
+use super::block::{Block, Encoding};
 use super::vnode_write::{FRAGMENT_OVERHEAD, VnodeWrite};
 
 thread_local! {
@@ -36,17 +38,11 @@ impl VnodeWrite<'_> {
         out: &mut BytesMut,
     ) -> bool {
         let (is_only_replica, now, start) = (self.vnode.is_only_replica, self.now, out.len());
-        let (added, created) = match change {
-            Mutation::Edit(edits) => (
-                edits.size(),
-                (is_only_replica && self.store.is_single_node()).then_some(edits.kind),
-            ),
-            _ => (0, None),
-        };
-        let applied = self.change_packed((hash, key), dot, created, |editor, size| {
-            let is_logged_whole = is_only_replica && size <= added + FRAGMENT_OVERHEAD;
-            editor.apply(change, (dot, now), (!is_logged_whole).then_some(&mut *out))?;
-            Some(&out[start..])
+        let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
+        let applied = self.change_packed((hash, key), dot, |value, write, buffers| {
+            let is_logged_whole = is_only_replica && value.is_within(added + FRAGMENT_OVERHEAD);
+            let record = (!is_logged_whole).then_some(&mut *out);
+            Some((value.apply(write, (change, now), record, buffers)?, &out[start..]))
         });
         if is_only_replica {
             out.truncate(start);
@@ -62,97 +58,115 @@ impl VnodeWrite<'_> {
         record: &Record<'_>,
         bytes: &[u8],
     ) -> bool {
-        self.change_packed(key, dot, None, |editor, _| editor.merge(record).map(|()| bytes))
-            .is_some()
+        let merged = self.change_packed(key, dot, |value, write, buffers| {
+            Some((value.merge(write, record, buffers)?, bytes))
+        });
+        merged.is_some()
     }
 
-    /// `change` also gets the size of the elements, and returns its record; an empty one stands for
-    /// the full state. A missing key becomes a collection of the type `created`.
+    /// `change` also returns its record; an empty one stands for the full state.
     #[inline(always)]
     fn change_packed<'r>(
         &mut self,
         (hash, key): (u64, &[u8]),
         dot: Dot,
-        created: Option<ValueKind>,
-        change: impl FnOnce(&mut PackedEditor<'_, '_>, usize) -> Option<&'r [u8]>,
+        change: impl for<'b> FnOnce(
+            &PackedValue<'_>,
+            &PackedWrite<'_>,
+            &'b mut PackedBuffers,
+        ) -> Option<(PackedChange<'b>, &'r [u8])>,
     ) -> Option<()> {
         BUFFERS.with_borrow_mut(|buffers| {
             let hashing = (!self.store.is_single_node()).then_some((self.seed(), hash));
             let horizon = self.expiry_horizon();
-            let (block, empty) = (self.table.find_mut(hash, key, &mut self.vnode.scans), &mut None);
-            let (bytes, base) = match &block {
+            let block = self.table.find_mut(hash, key, &mut self.vnode.scans);
+            let unwritten;
+            let (value, old_len, base) = match block.as_deref().map(|it| (it, it.packed())) {
                 _ if self.vnode.concurrent_rewrite.is_some() => return None,
-                Some(block) => block.packed()?,
-                None => (
-                    empty.insert(PackedEntry::encode_empty(created?, dot)).bytes(),
-                    LogPosition::default(),
-                ),
+                Some((_, Some((bytes, base)))) => {
+                    (PackedValue::collection(bytes), bytes.len(), Some(base))
+                }
+                Some((block, None)) if block.is_large() => return None,
+                _ if flush_marker_scope(key).is_some() => return None,
+                Some((block, None)) => {
+                    let Encoding::Entry(bytes) = block.encoding() else { return None };
+                    (PackedValue::without_elements(bytes)?, bytes.len(), block.position())
+                }
+                None => {
+                    let dot = Dot::new(Hlc::ZERO, dot.actor);
+                    unwritten = encode_tombstone(CountedDot { dot, n: 0 });
+                    (PackedValue::without_elements(unwritten.bytes())?, 0, None)
+                }
             };
-            let entry = PackedEntry::new(bytes);
-            let (old_len, old_expiry) = (entry.size(), entry.expire_at());
-            let mut editor = PackedEditor::open((key, &entry), dot, hashing, buffers)?;
-            let record = change(&mut editor, entry.elements_size())?;
-            let PackedChange { entry, dot, digest, expire_at } = editor.finish();
+            let old_meta = value.meta();
+            let (changed, record) = change(&value, &PackedWrite::new(key, dot, hashing), buffers)?;
+            let PackedChange { entry, dot, digest, meta, has_history } = changed;
+            if meta.is_none() && self.vnode.is_only_replica {
+                self.vnode.hlc = self.vnode.hlc.max(dot.hlc);
+                self.delete_without_tombstone(hash, key, || decoded(entry));
+                return Some(());
+            }
 
-            let is_state =
-                record.is_empty() || record.len() >= encoded_size(key.len(), entry.len());
-            let position = match is_state {
-                true => log_state(self.journal, key, entry),
-                false => self.journal.append_bytes(FrameKind::Join, record),
+            let is_shorter = (1..encoded_size(key.len(), entry.len())).contains(&record.len());
+            let frame = match base.filter(|_| is_shorter) {
+                Some(base) => {
+                    self.journal.append_bytes(FrameKind::Join, record);
+                    (base, false)
+                }
+                None => (log_state(self.journal, key, entry), true),
             };
-            let frame = (if is_state { position } else { base }, is_state);
 
             let (digest, len) = (hashing.map(|_| digest), (old_len, entry.len()));
             let mut change = ElementChange { dot, digest, len, size: Default::default() };
-            let Some(block) = block else {
-                self.create_packed((hash, key), entry, position, change);
-                return Some(());
-            };
-            change.size = block.set_entry(key, entry, frame, true);
-            if unlikely!(self.tracks_access) {
-                block.visit();
+            let is_collection = meta.is_some_and(|meta| meta.kind != ValueKind::String);
+            if let Some(block) = block {
+                change.size = block.set_entry(key, entry, frame, is_collection);
+                if unlikely!(self.tracks_access) {
+                    block.visit();
+                }
+            } else {
+                let fresh =
+                    Block::entry(hash, key, entry, frame.0, true).with_packed(is_collection);
+                change.size.1 = fresh.footprint();
+                self.insert(hash, fresh);
             }
-            if expire_at == old_expiry && expire_at.is_none_or(|at| at > horizon) {
+            let keeps_expiry = old_meta.zip(meta).is_some_and(|(old, new)| {
+                old.expire_at == new.expire_at && new.expire_at.is_none_or(|at| at > horizon)
+            });
+            if keeps_expiry && !has_history {
                 self.reaccount_elements((hash, key), &change);
             } else {
-                cold_path();
-                let old = BlockStats::of_packed(key, old_len, old_expiry);
-                self.reaccount_packed((hash, key), old, expire_at, &change);
+                self.reaccount_packed((hash, key), (old_meta, meta), has_history, &change);
             }
             Some(())
         })
     }
 
-    /// Stores a new key, whose State frame is at `position`.
-    fn create_packed(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        entry: &[u8],
-        position: LogPosition,
-        mut change: ElementChange,
-    ) {
-        let fresh = Block::entry(hash, key, entry, position, true).with_packed(true);
-        change.size.1 = fresh.footprint();
-        self.insert(hash, fresh);
-        self.reaccount_packed((hash, key), BlockStats::NONE, None, &change);
-    }
-
-    /// Accounts for a write that has also created its key or concerns its expiry.
+    /// Accounts for a write that has created or deleted its key, or concerns its expiry or history.
+    /// `meta` has the metadata before and after. A missing key had a length of zero.
+    #[inline(never)] // One copy for several hot callers.
     fn reaccount_packed(
         &mut self,
         (hash, key): (u64, &[u8]),
-        mut old: BlockStats,
-        expire_at: Option<UnixMs>,
+        meta: (Option<KeyMeta>, Option<KeyMeta>),
+        has_history: bool,
         &ElementChange { dot, digest, len, size }: &ElementChange,
     ) {
-        let mut new = BlockStats::of_packed(key, len.1, expire_at);
+        let stats_of = |meta: Option<KeyMeta>, len| match meta {
+            Some(meta) => BlockStats::of_packed(key, len, meta.specified_expiry()),
+            None if len == 0 => BlockStats::NONE,
+            None => BlockStats::of_tombstone(key, len),
+        };
+        let (mut old, mut new) = (stats_of(meta.0, len.0), stats_of(meta.1, len.1));
         new.digest = digest.unwrap_or_else(|| self.vnode.defer_digest(hash, dot.hlc));
-        ((old.size, new.size), new.last_writes) = (size, LastWrites::One(dot));
+        (old.size, new.size) = size;
+        (new.has_history, new.last_writes) = (has_history, LastWrites::One(dot));
         self.vnode.hlc = self.vnode.hlc.max(dot.hlc);
         self.reaccount(hash, &old, &new);
     }
 }
 
-fn log_state(journal: VnodeLog<'_>, key: &[u8], entry: &[u8]) -> LogPosition {
+/// Appends the State frame of an encoded entry.
+pub(super) fn log_state(journal: VnodeLog<'_>, key: &[u8], entry: &[u8]) -> LogPosition {
     journal.append(FrameKind::State, |out| encode_entry_bytes(out, key, entry))
 }

@@ -369,11 +369,35 @@ impl VnodeWrite<'_> {
             }
             _ => false,
         };
+        let is_replica = matches!(role, LocalRole::Replica);
         match applied {
             true => self.vnode.hlc = dot.hlc,
+            false if is_replica && self.apply_to_whole_value((hash, key), change, dot, out) => {}
             false => self.apply_to_entry(role, hash, key, change, dot, out)?,
         }
         Ok(dot)
+    }
+
+    /// Applies a replica's SET, DEL or increment without building an entry. Returns `false` if
+    /// nothing was done.
+    #[inline(never)] // Keeps its hot caller short.
+    fn apply_to_whole_value(
+        &mut self,
+        key: (u64, &[u8]),
+        change: &Mutation<'_>,
+        dot: Dot,
+        out: &mut BytesMut,
+    ) -> bool {
+        match change {
+            Mutation::Put { value, expire } => {
+                self.put_over_tombstone(key, (value, *expire), dot, out)
+            }
+            Mutation::Delete => {
+                self.apply_packed(key, change, dot, out) || self.delete_plain(key, dot, out)
+            }
+            Mutation::Increment(_) => self.apply_packed(key, change, dot, out),
+            _ => false,
+        }
     }
 
     #[inline(never)] // Common requests skip it.
@@ -800,7 +824,7 @@ impl VnodeWrite<'_> {
 }
 
 /// Logs a plain string and appends its record for the other replicas, if there are any.
-fn log_plain(
+pub(super) fn log_plain(
     journal: VnodeLog<'_>,
     is_only_replica: bool,
     key: &[u8],

@@ -6,7 +6,7 @@ use crate::view::ValueKind;
 use kvorum_base::hash::HashSeed;
 
 use super::Collection;
-use super::leaf::{CellUpdate, Leaf, LeafContext, PlainItem};
+use super::leaf::{Cell, CellUpdate, Leaf, LeafContext, PlainItem};
 
 impl Collection {
     /// An empty collection with capacity for `size` bytes.
@@ -43,6 +43,22 @@ impl Collection {
             }
             leaf.bytes.len()
         });
+    }
+
+    /// Whether a fragment's collection has only single values that do not expire, and the encoding
+    /// that inserting them into an empty one would give.
+    pub(crate) fn is_as_inserted(&self) -> bool {
+        let Some(leaf) = self.only_leaf().filter(|_| self.actors.len() == 1) else { return false };
+        let mut is_first = true;
+        self.all_items(|item| {
+            let Cell::Single { dot, expire_at: None, .. } = item.cell else { return false };
+            let is_origin = || {
+                dot.hlc.0 == leaf.hlc
+                    && (!self.kind.is_ordered_by_name()
+                        || position_in_steps(item.name.bytes()) == leaf.lower)
+            };
+            !std::mem::take(&mut is_first) || is_origin()
+        })
     }
 
     /// Puts the elements of a list in order.

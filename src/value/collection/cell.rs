@@ -74,7 +74,7 @@ pub(crate) fn decode_score(value: &PackedBytes<'_>) -> f64 {
 }
 
 /// The digest of an element.
-pub(super) fn digest_of(
+pub(crate) fn digest_of(
     hasher: TermHasher,
     kind: ValueKind,
     name: &[u8],

@@ -63,7 +63,7 @@ use kvorum_base::wire::{ByteCounter, Cursor, WireError, WireWrite};
 
 use super::collection::leaf::LeafView;
 use super::digest::TermHasher;
-use super::element::Element;
+use super::element::{Element, OwnedName};
 use super::packed_entry::PackedElements;
 use super::register::Sibling;
 use super::view::ValueKind;
@@ -72,7 +72,7 @@ use cell::{digest_of, expiry_of, is_cell_visible, register_of, score_of, to_elem
 use chunk_list::{BatchVec, ChunkList, ChunkPosition};
 use expiry::FieldExpiryIndex;
 use layout::ONLY_LEAF_SIZE_MAX;
-use leaf::{ACTORS_MAX, Cell, ElementName, Leaf, LeafContext, LeafItem, LeafOrigin};
+use leaf::{ACTORS_MAX, Cell, Leaf, LeafContext, LeafItem, LeafOrigin};
 use owner_index::OwnerIndex;
 use score_index::ScoreIndex;
 use split::empty_leaf_for;
@@ -648,11 +648,11 @@ impl Collection {
             super::register::CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
             super::register::CounterBase::Zero => true,
         };
-        let mut last: Option<ElementName<'_>> = None;
-        let is_valid = self.items().all(|item| {
-            let rises = last.is_none_or(|last| last.bytes() < item.name.bytes());
-            if self.kind.is_ordered_by_name() {
-                last = Some(item.name);
+        let mut last: Option<OwnedName> = None;
+        let is_valid = self.all_items(|item| {
+            let rises = last.as_ref().is_none_or(|last| &last[..] < item.name.bytes());
+            if self.kind.is_ordered_by_name() && self.len() > 1 {
+                last = Some(OwnedName::from_slice(item.name.bytes()));
             }
             rises
                 && known(&item.cell)

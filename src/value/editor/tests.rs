@@ -9,13 +9,15 @@ use proptest::prelude::*;
 use crate::entry::Entry;
 use crate::fixtures::assert_same_by_editor;
 use crate::mutation::{Amount, Edit, Expire, Mutation};
-use crate::packed_editor::{PackedBuffers, PackedEditor};
+use crate::packed_editor::PackedBuffers;
 use crate::packed_entry::PackedEntry;
+use crate::packed_value::{PackedChange, PackedValue, PackedWrite, encode_tombstone};
 use crate::record::{decode, encode_write};
 use crate::view::{ValueKind, ViewValue};
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::Actor;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::context::CountedDot;
 
 use super::Editor;
 
@@ -95,31 +97,37 @@ fn assert_same_when_packed(entry: &Entry, reused: &mut Entry, now: UnixMs) {
     }
 }
 
-/// Repeats a change of `before` by the packed editor. Returns whether that has accepted it.
+/// Repeats a change of `before` as a packed value. Returns whether that has accepted it.
 fn is_same_in_place(
     (before, after): (&Entry, &Entry),
-    (kind, dot, hashes): (ValueKind, Dot, bool),
-    change: impl FnOnce(&mut PackedEditor<'_, '_>) -> Option<()>,
+    (dot, hashes): (Dot, bool),
+    change: impl for<'b> FnOnce(
+        PackedValue<'_>,
+        &PackedWrite<'_>,
+        &'b mut PackedBuffers,
+    ) -> Option<PackedChange<'b>>,
 ) -> bool {
     let (mut bytes, mut buffers) = (Vec::new(), PackedBuffers::default());
-    if before.is_absent() && !hashes && kind != ValueKind::String {
-        bytes.extend(PackedEntry::encode_empty(kind, dot).bytes());
-    } else if before.is_packable() && !before.is_large() {
-        before.encode(&mut bytes);
-    } else {
-        return false;
+    let unwritten = CountedDot { dot: Dot::new(Hlc::ZERO, dot.actor), n: 0 };
+    match before.is_absent() {
+        true => bytes.extend(encode_tombstone(unwritten).bytes()),
+        false => before.encode(&mut bytes),
     }
-    let (packed, hashing) = (PackedEntry::new(&bytes), hashes.then_some((SEED, 1)));
-    let editor = PackedEditor::open((b"k", &packed), dot, hashing, &mut buffers);
-    let Some(changed) = editor.and_then(|mut editor| change(&mut editor).map(|()| editor.finish()))
-    else {
+    let value = match before.is_packable() {
+        _ if before.is_large() => None,
+        true => Some(PackedValue::collection(&bytes)),
+        false => PackedValue::without_elements(&bytes),
+    };
+    let write = PackedWrite::new(b"k", dot, hashes.then_some((SEED, 1)));
+    let Some(changed) = value.and_then(|value| change(value, &write, &mut buffers)) else {
         return false;
     };
     let entry = Entry::decode(changed.entry).unwrap();
     assert_eq!(&entry, after);
-    assert!(entry.is_packable() && entry.verify());
-    // Encoding several leaves as one may lengthen their timestamps beyond the limit.
-    assert!(!entry.is_large() || PackedEntry::new(changed.entry).leaf.bytes == packed.leaf.bytes);
+    assert!((entry.is_packable() || entry.collections.is_empty()) && entry.verify());
+    assert_eq!(changed.meta.as_slice(), entry.meta());
+    assert_eq!(changed.has_history, entry.has_collectable_history());
+    assert!(!entry.is_large());
     assert!(!hashes || before.digest(SEED, 1).plus(changed.digest) == after.digest(SEED, 1));
     true
 }
@@ -145,30 +153,29 @@ fn compare(shape: (ValueKind, u16), mut rng: Rng, accepted: &mut [usize; 4]) {
         );
         accepted[0] += usize::from(record.is_some());
         let (entries, mut bytes) = ((&before, &replicas[at]), BytesMut::new());
-        if !before.is_absent() || matches!(mutation, Mutation::Edit(_)) {
-            accepted[1] +=
-                usize::from(is_same_in_place(entries, (shape.0, dot, false), |editor| {
-                    editor.apply(&mutation, (dot, now), None)
-                }));
-        }
-        if is_same_in_place(entries, (shape.0, dot, true), |editor| {
-            editor.apply(&mutation, (dot, now), Some(&mut bytes))
+        accepted[1] +=
+            usize::from(is_same_in_place(entries, (dot, false), |it, write, buffers| {
+                it.apply(write, (&mutation, now), None, buffers)
+            }));
+        let record = record.unwrap_or(general);
+        if is_same_in_place(entries, (dot, true), |it, write, buffers| {
+            it.apply(write, (&mutation, now), Some(&mut bytes), buffers)
         }) {
-            assert_eq!(decode(&bytes), decode(record.as_ref().unwrap()), "{mutation:?}");
+            assert_eq!(decode(&bytes), decode(&record), "{mutation:?}");
             accepted[2] += 1;
         }
-        records.push(record.unwrap_or(general));
+        records.push(record);
 
         for _ in 0..2 {
             let late = if rng.u8(..4) == 0 { rng.usize(..records.len().min(6)) } else { 0 };
             let record = decode(&records[records.len() - 1 - late]).unwrap().1;
             let mut expected = replicas[1 - at].clone();
             record.merge_into(&mut replicas[1 - at]);
-            let write = (shape.0, record.delta_dot().unwrap_or(dot), true);
-            accepted[3] +=
-                usize::from(is_same_in_place((&expected, &replicas[1 - at]), write, |editor| {
-                    editor.merge(&record)
-                }));
+            let (entries, write) =
+                ((&expected, &replicas[1 - at]), (record.delta_dot().unwrap_or(dot), true));
+            accepted[3] += usize::from(is_same_in_place(entries, write, |it, write, buffers| {
+                it.merge(write, &record, buffers)
+            }));
             record.expanded().merge_into(&mut expected);
             assert_eq!(replicas[1 - at], expected);
         }
@@ -187,15 +194,14 @@ fn counter_of_one_author_is_incremented_and_merged_in_place() {
         for now in (1..9).map(UnixMs) {
             let (dot, before) = (Dot::new(Hlc::at(now), Actor(1)), entry.clone());
             entry.apply(&add, dot, now).unwrap();
-            let (entries, write, mut bytes) =
-                ((&before, &entry), (kind, dot, true), BytesMut::new());
+            let (entries, write, mut bytes) = ((&before, &entry), (dot, true), BytesMut::new());
             if !before.is_absent() {
-                assert!(is_same_in_place(entries, write, |it| it.apply(
-                    &add,
-                    (dot, now),
-                    Some(&mut bytes)
-                )));
-                assert!(is_same_in_place(entries, write, |it| it.merge(&decode(&bytes).unwrap().1)));
+                assert!(is_same_in_place(entries, write, |it, write, buffers| {
+                    it.apply(write, (&add, now), Some(&mut bytes), buffers)
+                }));
+                assert!(is_same_in_place(entries, write, |it, write, buffers| {
+                    it.merge(write, &decode(&bytes).unwrap().1, buffers)
+                }));
             }
         }
     }
