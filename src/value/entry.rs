@@ -882,24 +882,9 @@ impl Entry {
     /// decompresses to its declared length.
     pub fn verify(&self) -> bool {
         let known = |dot: Dot| self.context.contains(dot);
-        let all_known = |register: &Register| {
-            register.siblings().iter().all(|value| {
-                known(value.dot) && value.increments.iter().all(|inc| known(inc.dot()))
-            })
-        };
-        let mut is_valid = self.meta.iter().all(|meta| known(meta.dot)) && all_known(&self.string);
-        for collection in &self.collections {
-            let is_known = |cell: &Cell<'_>| match cell {
-                Cell::Single { dot, .. } => known(*dot),
-                cell => all_known(&register_of(cell)),
-            };
-            is_valid = is_valid && collection.verify(is_known);
-        }
-        is_valid
-            && self.string.siblings().iter().all(|value| match &value.base {
-                CounterBase::Zero => true,
-                CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
-            })
+        self.meta.iter().all(|meta| known(meta.dot))
+            && self.string.verify(known)
+            && self.collections.iter().all(|collection| collection.verify(known))
     }
 }
 

@@ -530,6 +530,19 @@ impl Register {
         self.siblings.iter().map(Sibling::size).sum()
     }
 
+    /// Validates untrusted input: all dots are `known`, and every LZ4 block decompresses to its
+    /// declared length.
+    pub(super) fn verify(&self, known: impl Fn(Dot) -> bool) -> bool {
+        self.siblings.iter().all(|value| {
+            known(value.dot)
+                && value.increments.iter().all(|inc| known(inc.dot()))
+                && match &value.base {
+                    CounterBase::Zero => true,
+                    CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
+                }
+        })
+    }
+
     /// Appends the register's bytes.
     #[inline(never)] // Common requests skip it.
     pub(super) fn encode(&self, out: &mut impl WireWrite) {

@@ -57,7 +57,7 @@ use smallvec::SmallVec;
 
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::Actor;
-use kvorum_base::time::UnixMs;
+use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::unlikely;
 use kvorum_base::wire::{ByteCounter, Cursor, WireError, WireWrite};
 
@@ -65,7 +65,6 @@ use super::collection::leaf::LeafView;
 use super::digest::TermHasher;
 use super::element::{Element, OwnedName};
 use super::packed_entry::PackedElements;
-use super::register::Sibling;
 use super::view::ValueKind;
 
 use cell::{digest_of, expiry_of, is_cell_visible, register_of, score_of, to_element};
@@ -642,12 +641,8 @@ impl Collection {
     }
 
     /// Validates untrusted input: names are unique and, in a list, ascending; every LZ4 block
-    /// decompresses to its declared length; and all elements are `known`.
-    pub(super) fn verify(&self, known: impl Fn(&Cell<'_>) -> bool) -> bool {
-        let packed = |sibling: &Sibling| match &sibling.base {
-            super::register::CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
-            super::register::CounterBase::Zero => true,
-        };
+    /// decompresses to its declared length; and all dots are `known`.
+    pub(super) fn verify(&self, known: impl Fn(Dot) -> bool) -> bool {
         let mut last: Option<OwnedName> = None;
         let is_valid = self.all_items(|item| {
             let rises = last.as_ref().is_none_or(|last| &last[..] < item.name.bytes());
@@ -655,10 +650,11 @@ impl Collection {
                 last = Some(OwnedName::from_slice(item.name.bytes()));
             }
             rises
-                && known(&item.cell)
                 && match &item.cell {
-                    Cell::Single { value, .. } => !value.lz4 || value.unpack().is_some(),
-                    cell => register_of(cell).siblings().iter().all(packed),
+                    Cell::Single { dot, value, .. } => {
+                        known(*dot) && (!value.lz4 || value.unpack().is_some())
+                    }
+                    cell => register_of(cell).verify(&known),
                 }
         });
         is_valid && self.has_unique_names()

@@ -12,7 +12,7 @@ use super::*;
 use crate::compressed::PackedBytes;
 use crate::element::{FIRST_STEP, list_name, name_between};
 use crate::mutation::Amount;
-use crate::register::Register;
+use crate::register::{Register, Sibling};
 use kvorum_base::time::{Dot, Hlc};
 
 const HASHER: TermHasher = TermHasher { seed: HashSeed(3), key_hash: 9 };
