@@ -268,11 +268,17 @@ impl<'a> PackedElements<'a> {
         members
     }
 
-    /// The score and name of the member with this rank.
-    pub(super) fn member_at(self, rank: usize) -> (f64, &'a [u8]) {
+    /// The score and name of the first and the last member in a range of ranks.
+    pub(super) fn range_ends(self, ranks: &Range<usize>) -> [(f64, &'a [u8]); 2] {
         let mut members: Vec<_> = self.members().collect();
-        let (_, (score, name), _) = members.select_nth_unstable_by(rank, |a, b| self.compare(a, b));
-        (*score, &self.bytes[name.clone()])
+        let mut select = |len: usize, rank| {
+            let (_, (score, name), _) =
+                members[..len].select_nth_unstable_by(rank, |a, b| self.compare(a, b));
+            (*score, &self.bytes[name.clone()])
+        };
+        // Selecting the last one moves the lower ranks before it.
+        let last = select(self.len(), ranks.end - 1);
+        [select(ranks.end, ranks.start), last]
     }
 
     #[inline]

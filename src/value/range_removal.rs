@@ -166,8 +166,7 @@ impl Entry {
             return false;
         }
         assert!(dot.hlc > self.context.hlc_max(), "a new dot is above every dot seen on the key");
-        let ends = |range: &Range<usize>| [range.start, range.end - 1];
-        let places = ranges.iter().map(|range| ends(range).map(|at| collection.sort_key_at(at)));
+        let places = ranges.iter().map(|range| collection.range_ends(range));
         let (places, mut checksum) = (places.collect(), Digest::NONE);
         for range in ranges.into_iter().rev() {
             self.collections[0].remove_ranked(range, |_, cell: &Cell<'_>| {

@@ -22,16 +22,23 @@ const SWEPT_SHARE_MIN: usize = 16;
 impl Collection {
     /// The place of the element at an index, which must exist.
     pub(crate) fn sort_key_at(&self, index: usize) -> SortKey {
-        if self.kind == ValueKind::Zset && !self.is_large() {
-            let (score, name) = self.small_elements().member_at(index);
-            return (score, OwnedName::from_slice(name));
-        }
         let mut found = None;
         self.for_each_ranked(index..index + 1, |name, cell| {
             let score = if self.kind == ValueKind::Zset { score_of(cell) } else { 0.0 };
             found = Some((score, OwnedName::from_slice(name)));
         });
         found.expect("the index is within the collection")
+    }
+
+    /// The places of the first and the last element in an index range, which must exist.
+    pub(crate) fn range_ends(&self, indexes: &Range<usize>) -> [SortKey; 2] {
+        let ends = [indexes.start, indexes.end - 1];
+        if self.kind != ValueKind::Zset || self.is_large() {
+            return ends.map(|index| self.sort_key_at(index));
+        }
+        self.small_elements()
+            .range_ends(indexes)
+            .map(|(score, name)| (score, OwnedName::from_slice(name)))
     }
 
     /// The number of elements before a place, and at it if `is_inclusive`.
@@ -132,7 +139,7 @@ impl Collection {
 
     /// Removes a range of a sorted set by one pass over its leaves, last to first.
     fn sweep_members(&mut self, indexes: Range<usize>, visit: &mut dyn FnMut(&[u8], &Cell<'_>)) {
-        let [first, last] = [indexes.start, indexes.end - 1].map(|index| self.sort_key_at(index));
+        let [first, last] = self.range_ends(&indexes);
         if let Some(index) = &mut self.score_index {
             index.remove_range(indexes.start, indexes.len());
         }
