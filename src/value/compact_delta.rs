@@ -43,6 +43,7 @@ use super::fragment::Fragment;
 use super::record::COMPACT_DELTA;
 use super::register::{decode_dot, decode_packed, encode_dot};
 use super::view::ValueKind;
+use crate::entry::stable_collection;
 
 const FORM: u8 = 3;
 const REMOVED: u8 = 0;
@@ -215,7 +216,7 @@ impl<'a> CompactDelta<'a> {
     #[inline]
     pub fn changes_one_of_many(&self, entry: &Entry, until: UnixMs) -> bool {
         let context = &entry.context;
-        entry.stable_collection(self.kind, until).is_some()
+        stable_collection(entry, self.kind, until).is_some()
             && self.value.is_none_or(|(_, expire_at)| expire_at.is_none())
             && context.cloud().is_empty()
             && self.prev != Hlc::ZERO

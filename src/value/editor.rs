@@ -32,6 +32,7 @@ use super::record_writer::{FragmentParts, RecordWriter};
 use super::register::{Register, Sibling};
 use super::stream::name::with_dot;
 use super::view::ValueKind;
+use crate::entry::stable_collection;
 
 /// Applies writes. It has only buffers, which are reused.
 #[derive(Debug, Default)]
@@ -85,8 +86,7 @@ impl Editor {
             )
         );
         is_one
-            && entry
-                .stable_collection(edits.kind, now)
+            && stable_collection(entry, edits.kind, now)
                 .is_some_and(|all| all.size() + edits.size() <= SIMPLE_SIZE_MAX.get())
     }
 

@@ -470,21 +470,6 @@ impl Entry {
         }
     }
 
-    /// The only collection, if a change of one element concerns nothing else: it is large, has
-    /// further elements and a cached digest, no write waits, and nothing expires by `until`.
-    #[inline]
-    pub(super) fn stable_collection(&self, kind: ValueKind, until: UnixMs) -> Option<&Collection> {
-        let (meta, all) = self.only_collection()?;
-        let is_stable = meta.kind == kind
-            && meta.expire_at.is_none_or(|at| at > until)
-            && all.first_expiry().is_none()
-            && all.len() > 1
-            && exceeds_small(all)
-            && !self.context.has_out_of_order_writes()
-            && all.has_cached_digest();
-        is_stable.then_some(all)
-    }
-
     /// The expiry time and the last write, if one actor has written one value without conflicts or
     /// expiring fields.
     #[inline]
@@ -760,14 +745,7 @@ impl Entry {
         for sibling in self.string.siblings() {
             sum = sum.plus(terms.sibling(sibling));
         }
-        sum.plus(self.elements_digest(seed, key_hash))
-    }
-
-    /// The share of the collections' elements in the digest.
-    #[inline]
-    pub fn elements_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        let terms = TermHasher { seed, key_hash };
-        self.collections.iter().fold(Digest::NONE, |sum, all| sum.plus(all.digest(terms)))
+        sum.plus(elements_digest(self, seed, key_hash))
     }
 
     /// The digest of all live data and of the causal context, which records removals.
@@ -962,4 +940,30 @@ pub(super) fn decode_meta(cursor: &mut Cursor<'_>) -> Result<KeyMeta, WireError>
     let kind = *ValueKind::ALL.get(usize::from(tag & 0x7F)).ok_or(WireError::Malformed("type"))?;
     let expire_at = if tag & 0x80 == 0 { None } else { Some(UnixMs(cursor.varint()?)) };
     Ok(KeyMeta { dot, kind, expire_at })
+}
+
+/// The only collection, if a change of one element concerns nothing else: it is large, has
+/// further elements and a cached digest, no write waits, and nothing expires by `until`.
+#[inline]
+pub(super) fn stable_collection(
+    entry: &Entry,
+    kind: ValueKind,
+    until: UnixMs,
+) -> Option<&Collection> {
+    let (meta, all) = entry.only_collection()?;
+    let is_stable = meta.kind == kind
+        && meta.expire_at.is_none_or(|at| at > until)
+        && all.first_expiry().is_none()
+        && all.len() > 1
+        && exceeds_small(all)
+        && !entry.context.has_out_of_order_writes()
+        && all.has_cached_digest();
+    is_stable.then_some(all)
+}
+
+/// The share of the collections' elements in the digest.
+#[inline]
+pub fn elements_digest(entry: &Entry, seed: HashSeed, key_hash: u64) -> Digest {
+    let terms = TermHasher { seed, key_hash };
+    entry.collections.iter().fold(Digest::NONE, |sum, all| sum.plus(all.digest(terms)))
 }

@@ -28,6 +28,7 @@ use super::packed_entry::PackedEntry;
 use super::packed_string::PackedString;
 use super::packed_vector::{Component, PackedVector};
 use super::record::{Record, encode_entry_bytes};
+use crate::collection::append::is_as_inserted;
 
 /// The encoding of no metadata and no value.
 pub(super) const NO_DATA: [u8; 2] = [0, 0];
@@ -271,7 +272,7 @@ fn merge_creation<'b>(
     let is_new = |mark: &CountedDot| mark.dot.actor == prev.actor && mark.dot > prev;
     let [meta @ KeyMeta { expire_at: None, .. }] = part.meta[..] else { return None };
     let is_packed = match part.only_collection() {
-        Some((_, collection)) => collection.is_as_inserted(),
+        Some((_, collection)) => is_as_inserted(collection),
         None => PackedString::is_counter(part),
     };
     if !is_packed || part.is_large() || !part.context.cloud().iter().all(is_new) {

@@ -10,6 +10,7 @@ use kvorum_base::time::{Dot, UnixMs};
 use kvorum_value::apply::ApplyError;
 use kvorum_value::editor::Editor;
 use kvorum_value::entry::Entry;
+use kvorum_value::entry::elements_digest;
 use kvorum_value::mutation::Mutation;
 use kvorum_value::record::{Record, encoded_size};
 
@@ -19,89 +20,87 @@ use super::dependent_write::PeerFormats;
 use super::entry_change::with_editor;
 use super::vnode_write::{LoggableRecord, VnodeWrite};
 
-impl VnodeWrite<'_> {
-    /// Applies a replica's own write and appends its record. `None` if it is declined.
-    #[inline(never)] // Keeps its hot caller short.
-    pub(super) fn edit_large(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        change: &Mutation<'_>,
-        dot: Dot,
-        out: &mut BytesMut,
-    ) -> Option<Result<(), ApplyError>> {
-        let (Mutation::Edit(edits), PeerFormats::All) = (change, self.store.peer_formats()) else {
-            return None;
-        };
-        let (start, is_only_replica) = (out.len(), self.vnode.is_only_replica);
-        let accepts = |entry: &Entry, until| Editor::changes_one_of_many(entry, edits, until);
-        let applied = self.change_element((hash, key), dot, accepts, |entry| {
-            with_editor(|editor| editor.apply(entry, change, dot, Some((key, &mut *out))))?;
-            Ok(&out[start..])
-        });
-        if is_only_replica {
-            out.truncate(start);
-        }
-        applied
+/// Applies a replica's own write and appends its record. `None` if it is declined.
+#[inline(never)] // Keeps its hot caller short.
+pub(super) fn edit_large(
+    keys: &mut VnodeWrite<'_>,
+    (hash, key): (u64, &[u8]),
+    change: &Mutation<'_>,
+    dot: Dot,
+    out: &mut BytesMut,
+) -> Option<Result<(), ApplyError>> {
+    let (Mutation::Edit(edits), PeerFormats::All) = (change, keys.store.peer_formats()) else {
+        return None;
+    };
+    let (start, is_only_replica) = (out.len(), keys.vnode.is_only_replica);
+    let accepts = |entry: &Entry, until| Editor::changes_one_of_many(entry, edits, until);
+    let applied = change_element(keys, (hash, key), dot, accepts, |entry| {
+        with_editor(|editor| editor.apply(entry, change, dot, Some((key, &mut *out))))?;
+        Ok(&out[start..])
+    });
+    if is_only_replica {
+        out.truncate(start);
     }
+    applied
+}
 
-    /// Merges a peer's write `dot`, which arrived as `bytes`. Returns `false` if nothing was done.
-    #[inline(never)] // Keeps its hot caller short.
-    pub(super) fn merge_large(
-        &mut self,
-        key: (u64, &[u8]),
-        dot: Dot,
-        record: &Record<'_>,
-        bytes: &[u8],
-    ) -> bool {
-        let Record::Compact(delta) = record else { return false };
-        let accepts = |entry: &Entry, until| delta.changes_one_of_many(entry, until);
-        let merge = |entry: &mut Entry| delta.replace_element(entry).then_some(bytes).ok_or(());
-        self.change_element(key, dot, accepts, merge) == Some(Ok(()))
-    }
+/// Merges a peer's write `dot`, which arrived as `bytes`. Returns `false` if nothing was done.
+#[inline(never)] // Keeps its hot caller short.
+pub(super) fn merge_large(
+    keys: &mut VnodeWrite<'_>,
+    key: (u64, &[u8]),
+    dot: Dot,
+    record: &Record<'_>,
+    bytes: &[u8],
+) -> bool {
+    let Record::Compact(delta) = record else { return false };
+    let accepts = |entry: &Entry, until| delta.changes_one_of_many(entry, until);
+    let merge = |entry: &mut Entry| delta.replace_element(entry).then_some(bytes).ok_or(());
+    change_element(keys, key, dot, accepts, merge) == Some(Ok(()))
+}
 
-    /// `accepts` also gets the [horizon](Self::expiry_horizon). `change` returns its record, or
-    /// changes no element.
-    #[inline(always)]
-    fn change_element<'r, E>(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        dot: Dot,
-        accepts: impl FnOnce(&Entry, UnixMs) -> bool,
-        change: impl FnOnce(&mut Entry) -> Result<&'r [u8], E>,
-    ) -> Option<Result<(), E>> {
-        let (seed, hashes) = (self.seed(), !self.store.is_single_node());
-        let horizon = self.expiry_horizon();
-        let block = self.table.find_mut(hash, key, &mut self.vnode.scans)?;
-        // The first change after a State frame has to be noted in the block.
-        if block.has_no_deltas() || self.vnode.concurrent_rewrite.is_some() {
-            return None;
-        }
-        let (entry, overhead) =
-            block.large_with_overhead().filter(|(entry, _)| accepts(entry, horizon))?;
-        let stats_of = |entry: &Entry| {
-            let sizes = entry.sizes();
-            let digest = if hashes { entry.elements_digest(seed, hash) } else { Digest::NONE };
-            (digest, sizes.0, overhead.with(sizes))
-        };
-        let (old_digest, old_len, old_size) = stats_of(entry);
-        entry.set_seed(seed);
-        let record = change(entry);
-        let ((digest, len, size), is_large) = (stats_of(entry), entry.has_large_collection());
-        // Even a failed change may have loaded a page.
-        let digest = hashes.then(|| digest.minus(old_digest));
-        let change = ElementChange { dot, digest, len: (old_len, len), size: (old_size, size) };
-        self.reaccount_elements((hash, key), &change);
-        Some(record.map(|record| match is_large && record.len() < encoded_size(key.len(), len) {
-            true => _ = self.journal.append_bytes(FrameKind::Join, record),
-            false => self.store_shrunk(hash, key, record),
-        }))
+/// `accepts` also gets the [horizon](VnodeWrite::expiry_horizon). `change` returns its record, or
+/// changes no element.
+#[inline(always)]
+fn change_element<'r, E>(
+    keys: &mut VnodeWrite<'_>,
+    (hash, key): (u64, &[u8]),
+    dot: Dot,
+    accepts: impl FnOnce(&Entry, UnixMs) -> bool,
+    change: impl FnOnce(&mut Entry) -> Result<&'r [u8], E>,
+) -> Option<Result<(), E>> {
+    let (seed, hashes) = (keys.seed(), !keys.store.is_single_node());
+    let horizon = keys.expiry_horizon();
+    let block = keys.table.find_mut(hash, key, &mut keys.vnode.scans)?;
+    // The first change after a State frame has to be noted in the block.
+    if block.has_no_deltas() || keys.vnode.concurrent_rewrite.is_some() {
+        return None;
     }
+    let (entry, overhead) =
+        block.large_with_overhead().filter(|(entry, _)| accepts(entry, horizon))?;
+    let stats_of = |entry: &Entry| {
+        let sizes = entry.sizes();
+        let digest = if hashes { elements_digest(entry, seed, hash) } else { Digest::NONE };
+        (digest, sizes.0, overhead.with(sizes))
+    };
+    let (old_digest, old_len, old_size) = stats_of(entry);
+    entry.set_seed(seed);
+    let record = change(entry);
+    let ((digest, len, size), is_large) = (stats_of(entry), entry.has_large_collection());
+    // Even a failed change may have loaded a page.
+    let digest = hashes.then(|| digest.minus(old_digest));
+    let change = ElementChange { dot, digest, len: (old_len, len), size: (old_size, size) };
+    keys.reaccount_elements((hash, key), &change);
+    Some(record.map(|record| match is_large && record.len() < encoded_size(key.len(), len) {
+        true => _ = keys.journal.append_bytes(FrameKind::Join, record),
+        false => store_shrunk(keys, hash, key, record),
+    }))
+}
 
-    /// Logs and stores an entry that may need another form or a State frame after `record`.
-    #[cold]
-    fn store_shrunk(&mut self, hash: u64, key: &[u8], record: &[u8]) {
-        let base = self.find(hash, key).and_then(Block::position);
-        let entry = self.take_entry(hash, key);
-        self.log_and_store(hash, key, entry, base, LoggableRecord::Delta(record));
-    }
+/// Logs and stores an entry that may need another form or a State frame after `record`.
+#[cold]
+fn store_shrunk(keys: &mut VnodeWrite<'_>, hash: u64, key: &[u8], record: &[u8]) {
+    let base = keys.find(hash, key).and_then(Block::position);
+    let entry = keys.take_entry(hash, key);
+    keys.log_and_store(hash, key, entry, base, LoggableRecord::Delta(record));
 }

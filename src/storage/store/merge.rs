@@ -1,6 +1,8 @@
 //! Merges records from peers into a vnode, under its lock. See [`vnode_write`](super::vnode_write)
 //! for what is logged.
 
+use super::large_change::merge_large;
+use super::plain_tombstone::{merge_plain_deletion, tombstone_before};
 use crate::log::frame::FrameKind;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_causality::context::CausalContext;
@@ -89,7 +91,7 @@ impl VnodeWrite<'_> {
                 Some(Encoding::Plain(existing)) => merge_plain(&existing, incoming),
                 Some(Encoding::ColdPlain(stub)) => merge_plain(&stub.plain, incoming),
                 Some(Encoding::Entry(entry))
-                    if self.tombstone_before(entry, incoming.dot).is_some() =>
+                    if tombstone_before(self, entry, incoming.dot).is_some() =>
                 {
                     PlainMerge::Replace
                 }
@@ -176,8 +178,8 @@ impl VnodeWrite<'_> {
         let first = record.first_delta_dot().or(deletion);
         first.is_some_and(|first| !self.vnode.gc.watermark.covers(first))
             && (self.merge_packed(key, dot, record, bytes)
-                || self.merge_large(key, dot, record, bytes)
-                || self.merge_plain_deletion(key, record))
+                || merge_large(self, key, dot, record, bytes)
+                || merge_plain_deletion(self, key, record))
     }
 }
 

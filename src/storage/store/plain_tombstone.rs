@@ -17,80 +17,86 @@ use super::packed_change::log_state;
 use super::shared_string::long_plain;
 use super::vnode_write::{VnodeWrite, log_plain};
 
-impl VnodeWrite<'_> {
-    /// Applies a replica's SET and appends its record. Returns `false` if nothing was done.
-    pub(super) fn put_over_tombstone(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        (value, expire): (&[u8], Expire),
-        dot: Dot,
-        out: &mut BytesMut,
-    ) -> bool {
-        let Some(Encoding::Entry(entry)) = self.find(hash, key).map(Block::encoding) else {
-            return false;
-        };
-        let Some(last) = self.tombstone_before(entry, dot) else { return false };
-        let (expire_at, compressed) = (expire_after(None, expire, self.now), &mut Vec::new());
-        let (n, value) = (last.n.saturating_add(1), pack(value, compressed));
-        let plain = PlainString { dot, n, expire_at, value };
-        let position = log_plain(self.journal, self.vnode.is_only_replica, key, &plain, out);
-        self.vnode.hlc = dot.hlc;
-        self.store_plain(hash, key, &plain, position);
-        true
-    }
+/// Applies a replica's SET and appends its record. Returns `false` if nothing was done.
+pub(super) fn put_over_tombstone(
+    keys: &mut VnodeWrite<'_>,
+    (hash, key): (u64, &[u8]),
+    (value, expire): (&[u8], Expire),
+    dot: Dot,
+    out: &mut BytesMut,
+) -> bool {
+    let Some(Encoding::Entry(entry)) = keys.find(hash, key).map(Block::encoding) else {
+        return false;
+    };
+    let Some(last) = tombstone_before(keys, entry, dot) else { return false };
+    let (expire_at, compressed) = (expire_after(None, expire, keys.now), &mut Vec::new());
+    let (n, value) = (last.n.saturating_add(1), pack(value, compressed));
+    let plain = PlainString { dot, n, expire_at, value };
+    let position = log_plain(keys.journal, keys.vnode.is_only_replica, key, &plain, out);
+    keys.vnode.hlc = dot.hlc;
+    keys.store_plain(hash, key, &plain, position);
+    true
+}
 
-    /// Applies a replica's DEL and appends its record. Returns `false` if nothing was done.
-    pub(super) fn delete_plain(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        dot: Dot,
-        out: &mut BytesMut,
-    ) -> bool {
-        let Some(last) = self.plain_before((hash, key), dot) else { return false };
-        let entry = encode_tombstone(CountedDot { dot, n: last.n.saturating_add(1) });
-        encode_entry_bytes(out, key, entry.bytes());
-        self.store_tombstone((hash, key), entry.bytes(), dot);
-        true
-    }
+/// Applies a replica's DEL and appends its record. Returns `false` if nothing was done.
+pub(super) fn delete_plain(
+    keys: &mut VnodeWrite<'_>,
+    (hash, key): (u64, &[u8]),
+    dot: Dot,
+    out: &mut BytesMut,
+) -> bool {
+    let Some(last) = plain_before(keys, (hash, key), dot) else { return false };
+    let entry = encode_tombstone(CountedDot { dot, n: last.n.saturating_add(1) });
+    encode_entry_bytes(out, key, entry.bytes());
+    store_tombstone(keys, (hash, key), entry.bytes(), dot);
+    true
+}
 
-    /// Merges a peer's tombstone. Returns `false` if nothing was done.
-    #[inline(never)] // Keeps its hot caller short.
-    pub(super) fn merge_plain_deletion(&mut self, key: (u64, &[u8]), record: &Record<'_>) -> bool {
-        match record.tombstone_vector() {
-            Some(&[last]) if self.plain_before(key, last.dot).is_some() => {
-                self.store_tombstone(key, encode_tombstone(last).bytes(), last.dot);
-                true
-            }
-            _ => false,
+/// Merges a peer's tombstone. Returns `false` if nothing was done.
+#[inline(never)] // Keeps its hot caller short.
+pub(super) fn merge_plain_deletion(
+    keys: &mut VnodeWrite<'_>,
+    key: (u64, &[u8]),
+    record: &Record<'_>,
+) -> bool {
+    match record.tombstone_vector() {
+        Some(&[last]) if plain_before(keys, key, last.dot).is_some() => {
+            store_tombstone(keys, key, encode_tombstone(last).bytes(), last.dot);
+            true
         }
+        _ => false,
     }
+}
 
-    /// The last write of a stored `entry`, if that is a tombstone which the write `dot` replaces.
-    pub(super) fn tombstone_before(&self, entry: &[u8], dot: Dot) -> Option<CountedDot> {
-        decode_tombstone(entry).filter(|last| self.can_replace(last.dot, dot))
-    }
+/// The last write of a stored `entry`, if that is a tombstone which the write `dot` replaces.
+pub(super) fn tombstone_before(
+    keys: &VnodeWrite<'_>,
+    entry: &[u8],
+    dot: Dot,
+) -> Option<CountedDot> {
+    decode_tombstone(entry).filter(|last| can_replace(keys, last.dot, dot))
+}
 
-    /// The same for a short plain string in memory.
-    fn plain_before(&self, (hash, key): (u64, &[u8]), dot: Dot) -> Option<CountedDot> {
-        let block =
-            self.find(hash, key).filter(|it| !it.is_wide_plain() || long_plain(it).is_none())?;
-        let Encoding::Plain(plain) = block.encoding() else { return None };
-        self.can_replace(plain.dot, dot).then_some(CountedDot { dot: plain.dot, n: plain.n })
-    }
+/// The same for a short plain string in memory.
+fn plain_before(keys: &VnodeWrite<'_>, (hash, key): (u64, &[u8]), dot: Dot) -> Option<CountedDot> {
+    let block =
+        keys.find(hash, key).filter(|it| !it.is_wide_plain() || long_plain(it).is_none())?;
+    let Encoding::Plain(plain) = block.encoding() else { return None };
+    can_replace(keys, plain.dot, dot).then_some(CountedDot { dot: plain.dot, n: plain.n })
+}
 
-    /// An only replica keeps no tombstones, and a rewrite has to learn of each change.
-    fn can_replace(&self, last: Dot, dot: Dot) -> bool {
-        last.actor == dot.actor
-            && last < dot
-            && !self.vnode.is_only_replica
-            && self.vnode.concurrent_rewrite.is_none()
-    }
+/// An only replica keeps no tombstones, and a rewrite has to learn of each change.
+fn can_replace(keys: &VnodeWrite<'_>, last: Dot, dot: Dot) -> bool {
+    last.actor == dot.actor
+        && last < dot
+        && !keys.vnode.is_only_replica
+        && keys.vnode.concurrent_rewrite.is_none()
+}
 
-    fn store_tombstone(&mut self, (hash, key): (u64, &[u8]), entry: &[u8], dot: Dot) {
-        let fresh = Block::entry(hash, key, entry, log_state(self.journal, key, entry), true);
-        let mut new = BlockStats::of_tombstone(key, entry.len());
-        (new.size, new.last_writes) = (fresh.footprint(), LastWrites::One(dot));
-        self.vnode.hlc = self.vnode.hlc.max(dot.hlc);
-        self.store(hash, key, fresh, &new);
-    }
+fn store_tombstone(keys: &mut VnodeWrite<'_>, (hash, key): (u64, &[u8]), entry: &[u8], dot: Dot) {
+    let fresh = Block::entry(hash, key, entry, log_state(keys.journal, key, entry), true);
+    let mut new = BlockStats::of_tombstone(key, entry.len());
+    (new.size, new.last_writes) = (fresh.footprint(), LastWrites::One(dot));
+    keys.vnode.hlc = keys.vnode.hlc.max(dot.hlc);
+    keys.store(hash, key, fresh, &new);
 }

@@ -19,6 +19,8 @@ use std::cell::Cell;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
+use super::large_change::edit_large;
+use super::plain_tombstone::{delete_plain, put_over_tombstone};
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
 use kvorum_base::branch_hint::cold_path;
@@ -350,7 +352,7 @@ impl VnodeWrite<'_> {
             if may_be_packed && self.apply_packed((hash, key), change, dot, out) {
                 return Ok(dot);
             }
-            if let Some(applied) = self.edit_large((hash, key), change, dot, out) {
+            if let Some(applied) = edit_large(self, (hash, key), change, dot, out) {
                 return applied.map(|()| dot);
             }
         }
@@ -390,10 +392,10 @@ impl VnodeWrite<'_> {
     ) -> bool {
         match change {
             Mutation::Put { value, expire } => {
-                self.put_over_tombstone(key, (value, *expire), dot, out)
+                put_over_tombstone(self, key, (value, *expire), dot, out)
             }
             Mutation::Delete => {
-                self.apply_packed(key, change, dot, out) || self.delete_plain(key, dot, out)
+                self.apply_packed(key, change, dot, out) || delete_plain(self, key, dot, out)
             }
             Mutation::Increment(_) => self.apply_packed(key, change, dot, out),
             _ => false,

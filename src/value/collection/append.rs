@@ -45,22 +45,6 @@ impl Collection {
         });
     }
 
-    /// Whether a fragment's collection has only single values that do not expire, and the encoding
-    /// that inserting them into an empty one would give.
-    pub(crate) fn is_as_inserted(&self) -> bool {
-        let Some(leaf) = self.only_leaf().filter(|_| self.actors.len() == 1) else { return false };
-        let mut is_first = true;
-        self.all_items(|item| {
-            let Cell::Single { dot, expire_at: None, .. } = item.cell else { return false };
-            let is_origin = || {
-                dot.hlc.0 == leaf.hlc
-                    && (!self.kind.is_ordered_by_name()
-                        || position_in_steps(item.name.bytes()) == leaf.lower)
-            };
-            !std::mem::take(&mut is_first) || is_origin()
-        })
-    }
-
     /// Puts the elements of a list in order.
     #[inline(never)] // Common requests skip it.
     pub(crate) fn finish_appending(&mut self) {
@@ -79,4 +63,22 @@ impl Collection {
             }
         });
     }
+}
+
+/// Whether a fragment's collection has only single values that do not expire, and the encoding
+/// that inserting them into an empty one would give.
+pub(crate) fn is_as_inserted(collection: &Collection) -> bool {
+    let Some(leaf) = collection.only_leaf().filter(|_| collection.actors.len() == 1) else {
+        return false;
+    };
+    let mut is_first = true;
+    collection.all_items(|item| {
+        let Cell::Single { dot, expire_at: None, .. } = item.cell else { return false };
+        let is_origin = || {
+            dot.hlc.0 == leaf.hlc
+                && (!collection.kind.is_ordered_by_name()
+                    || position_in_steps(item.name.bytes()) == leaf.lower)
+        };
+        !std::mem::take(&mut is_first) || is_origin()
+    })
 }

@@ -23,7 +23,7 @@
 //!         │ elements, varint-prefixed (see `leaf`)
 //! ```
 
-mod append;
+pub(crate) mod append;
 mod bulk_build;
 mod capacity;
 pub(super) mod cell;
