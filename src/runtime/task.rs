@@ -9,6 +9,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
+
+use super::time::Instant;
 use tokio::sync::oneshot;
 
 use super::lock::Mutex;
@@ -81,30 +83,54 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
 /// Upper bound on one wait for another thread to take over, however busy the machine is.
 const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// How often long work checks that it does not hold up other tasks.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Keeps the runtime's tasks running beside work that turns out to be long only after it has begun,
 /// and so cannot be wrapped in [`block_in_place`].
 ///
 /// One short call of that is not enough. At its end a thread takes its tasks back if no other
-/// thread has them just then, as when its successor has blocked too. So the probe, an empty task,
+/// thread has them just then, as when its successor has blocked too. So a probe, an empty task,
 /// shows whether they still run.
 #[derive(Debug)]
-pub struct StarvationProbe(Receiver<()>);
+pub struct RuntimeRelief {
+    probe: Option<Receiver<()>>,
+    due: Instant,
+}
 
-impl StarvationProbe {
-    pub fn spawn() -> StarvationProbe {
-        let (ran, has_run) = channel();
-        spawn(async move { ran.send(()) });
-        StarvationProbe(has_run)
+impl RuntimeRelief {
+    /// For work that may keep its thread's tasks for `delay`.
+    pub fn after(delay: Duration) -> RuntimeRelief {
+        RuntimeRelief { probe: None, due: Instant::after(delay) }
     }
 
-    /// Hands this thread's tasks to another unless the probe has run, and spawns the next probe.
-    /// Call it at intervals until the work ends.
-    pub fn relieve_runtime(&mut self) {
-        if self.0.try_recv() == Err(TryRecvError::Empty) {
-            block_in_place(|| self.0.recv_timeout(TAKEOVER_WAIT_MAX).ok());
+    fn is_due(&self) -> bool {
+        if_simulated!(false);
+        Instant::now() >= self.due
+    }
+
+    /// Hands this thread's tasks to another unless the probe has run. Call it until the work ends.
+    pub fn poll(&mut self) {
+        if !self.is_due() {
+            return;
         }
-        *self = StarvationProbe::spawn();
+        let spawn_probe = || {
+            let (ran, has_run) = channel();
+            spawn(async move { ran.send(()) });
+            has_run
+        };
+        let probe = self.probe.take().unwrap_or_else(spawn_probe);
+        if probe.try_recv() == Err(TryRecvError::Empty) {
+            block_in_place(|| probe.recv_timeout(TAKEOVER_WAIT_MAX).ok());
+        }
+        (self.probe, self.due) = (Some(spawn_probe()), Instant::after(PROBE_INTERVAL));
     }
+}
+
+/// The number of threads that run tasks. The simulator interleaves any number.
+pub fn worker_count() -> usize {
+    if_simulated!(8);
+    Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())
 }
 
 /// Moves the task to the back of this thread's run queue. `yield_now` first polls the

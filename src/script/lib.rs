@@ -13,6 +13,8 @@ mod api;
 mod args;
 mod base;
 mod bits;
+mod bytecode;
+pub mod call_sites;
 mod dump;
 pub mod engine;
 mod entry_call;

@@ -73,6 +73,9 @@ pub struct ScriptSource {
     pub flags: ScriptFlags,
     /// Its full source text.
     pub text: Bytes,
+    /// Whether it is proven to touch no key outside `KEYS`. The caller, which knows the commands,
+    /// sets this from its [call sites](Self::call_sites).
+    pub declares_all_keys: bool,
     /// Offset of the code, after any shebang line.
     code_offset: usize,
 }
@@ -82,7 +85,13 @@ impl ScriptSource {
     pub fn new(text: Bytes) -> Result<ScriptSource, String> {
         let (flags, code) = parse_shebang(&text).map_err(|what| format!("ERR {what}"))?;
         let code_offset = text.len() - code.len();
-        Ok(ScriptSource { digest: ScriptSha::of(&text), flags, text, code_offset })
+        Ok(ScriptSource {
+            digest: ScriptSha::of(&text),
+            flags,
+            text,
+            declares_all_keys: false,
+            code_offset,
+        })
     }
 
     /// Its code.

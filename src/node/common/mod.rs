@@ -20,6 +20,7 @@ pub mod reply_queue;
 pub(super) mod run_replies;
 pub(super) mod scatter_gather;
 pub mod script_cache;
+mod script_keys;
 pub(super) mod slab;
 pub mod watched_keys;
 

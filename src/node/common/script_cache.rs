@@ -22,6 +22,7 @@ use kvorum_value::number::parse_strict_integer;
 
 use super::function_cache::{FunctionCache, LibraryVersion};
 use super::reply_queue::{ReplyBytes, ReplyQueue};
+use super::script_keys::with_key_analysis;
 
 /// The scripts that EVALSHA can call, by digest.
 #[derive(Debug, Default)]
@@ -104,7 +105,7 @@ impl ScriptCache {
         if let Some(known) = self.get(&ScriptSha::of(text)) {
             return Ok(known);
         }
-        let script = ScriptSource::new(Bytes::copy_from_slice(text))?;
+        let script = with_key_analysis(ScriptSource::new(Bytes::copy_from_slice(text))?);
         let mut table = self.texts.write();
         table.evict();
         if table.insert(&script) {
@@ -114,8 +115,14 @@ impl ScriptCache {
         Ok(script)
     }
 
+    /// The same, without hashing a text whose hexadecimal `digest` is in the cache.
+    pub(crate) fn get_or_load(&self, digest: &[u8], text: &[u8]) -> Result<ScriptSource, String> {
+        ScriptSha::parse(digest).and_then(|it| self.get(&it)).map_or_else(|| self.load(text), Ok)
+    }
+
     /// Adds a script that is never evicted.
     pub fn pin(&self, script: &ScriptSource) {
+        let script = &self.get(&script.digest).unwrap_or_else(|| with_key_analysis(script.clone()));
         let mut table = self.texts.write();
         if !table.insert(script) {
             table.evictable.retain(|(digest, _)| *digest != script.digest);

@@ -224,6 +224,25 @@ fn request_queued_behind_a_script_gets_busy_and_frees_its_other_keys() {
     }
 }
 
+#[test]
+fn script_on_declared_keys_runs_beside_an_endless_one_and_any_other_waits() {
+    let options = Options::new(3, 3, 1, 2).together().args("--busy-reply-threshold 100");
+    let cluster = Cluster::with(options);
+    let mut looping = cluster.client(1);
+    looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
+    for node in [1, 2] {
+        let mut client = cluster.client(node);
+        await_reply_prefix(&mut client, "GET held", "-BUSY ");
+        let mut incr = |key: &str, args: &str| {
+            client.run(&format!("EVAL return(redis.call('incr',{key})) 1 {args}")).expect("a reply")
+        };
+        assert_eq!(incr("KEYS[1]", "free"), Value::Integer(node as i64));
+        assert_eq!(incr("KEYS[1]", "held").error_code(), Some("BUSY"));
+        assert_eq!(incr("ARGV[1]", "free held").error_code(), Some("BUSY"));
+    }
+    assert_eq!(cluster.client(1).run("SCRIPT KILL").expect("an answer"), Value::ok());
+}
+
 /// Each CONFIG SET hands the runtime's tasks over, and the script's thread may pick them up.
 #[test]
 fn endless_script_leaves_the_only_thread_while_other_requests_block() {

@@ -176,9 +176,10 @@ impl BusyScripts {
 
 /// Whether a request is a transaction that may lock undeclared keys, or has none. A quorum round of
 /// the latter reads vnode 0.
-fn needs_turn(request: &Request<'_>) -> bool {
+fn needs_turn(request: &Request<'_>, scripting: &Scripting) -> bool {
     matches!(request.spec.run, ExecKind::Atomic(_))
-        && (keys_of(request).next().is_none() || !declares_all_keys(request, &TxnBody::Request))
+        && (keys_of(request).next().is_none()
+            || !declares_all_keys(request, &TxnBody::Request, &scripting.scripts))
 }
 
 /// Whether a request runs a script, or the code of a library.
@@ -284,7 +285,8 @@ impl LocalExecutor {
         let (VnodeRequest { request, vnode }, store) = (task, &self.engine.store);
         let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
         self.busy_script_for(request).is_some()
-            || needs_turn(request) && store.lock_unless_busy(&self.exclusive_txn).is_none()
+            || needs_turn(request, &self.scripting)
+                && store.lock_unless_busy(&self.exclusive_txn).is_none()
             || is_txn && store.is_busy(vnode)
             || self.engine.any_vnode(request, vnode, |vnode| store.is_busy(vnode))
     }
@@ -294,8 +296,8 @@ impl LocalExecutor {
         let (spec, mut keys) = (request.spec, keys_of(request).peekable());
         let has_all_keys =
             matches!(spec.run, ExecKind::Atomic(AtomicCommand::One)) && keys.peek().is_none();
-        if has_all_keys || self.role.is_together() && needs_turn(request) {
-            // A script has the turn even if it has locked no vnode.
+        if has_all_keys || self.role.is_together() && needs_turn(request, &self.scripting) {
+            // A script has the turn, or else a vnode that this request may need.
             return self.scripting.busy_scripts.find_script(|_| true);
         }
         let mut vnodes = keys.map(|key| self.role.vnode_of(key));

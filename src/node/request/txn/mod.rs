@@ -58,7 +58,7 @@ use kvorum_resp::reply::Reply;
 use kvorum_ring::keyspace_ring::Ring;
 use kvorum_ring::slot::slot_of;
 use kvorum_runtime::lock::MutexGuard;
-use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::task::{RuntimeRelief, block_in_place};
 use kvorum_runtime::time::Instant;
 use kvorum_script::source::ScriptSource;
 use kvorum_storage::log::CommitPoint;
@@ -120,6 +120,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     keys: &'r [LocatedKey<'r>],
     /// Whether it may have taken a noticeable time.
     may_be_long: bool,
+    /// Set once that is likely.
+    relief: Option<Box<RuntimeRelief>>,
     /// Whether a script has called the running command.
     is_in_script: bool,
     /// While the WAL has a fault, what its reads depend on, unless they may concern any key.
@@ -151,6 +153,9 @@ pub(super) struct LocalTxn<'a> {
 
 /// So many short commands together may take a millisecond.
 pub(super) const SHORT_COMMANDS_MAX: usize = 256;
+
+/// A shorter transaction keeps its thread's other tasks waiting.
+const RELIEF_DELAY: Duration = Duration::from_millis(2);
 
 /// So many declared keys are searched for that of a command, before its slot is computed again.
 const SEARCHED_KEYS_MAX: usize = 16;
@@ -389,10 +394,15 @@ impl LocalTxn<'_> {
         } else {
             None
         };
-        let _running = (is_script || self.has_script()).then(|| engine.store.enter_script());
         // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
         let has_turns = owns_ring && ring.is_none();
-        let is_parallel = has_turns && declares_all_keys(request, body);
+        let is_parallel =
+            has_turns && declares_all_keys(request, body, &executor.scripting.scripts);
+        let may_hold_locks_long = is_script
+            || self.has_script()
+            || keys.len() > SHORT_COMMANDS_MAX
+            || engine.store.may_lack_memory();
+        let _running = may_hold_locks_long.then(|| engine.store.enter_script());
         let _turn = match has_turns && !is_parallel {
             true => Some(
                 engine.store.lock_unless_busy(&executor.exclusive_txn).ok_or_else(ColdKeys::new)?,
@@ -435,6 +445,7 @@ impl LocalTxn<'_> {
                 slow: &mut batch.slow,
                 keys,
                 may_be_long: false,
+                relief: None,
                 is_in_script: false,
                 read_commit: has_fault.then(|| batch.commit.clone().into()),
             };
@@ -662,6 +673,9 @@ impl TxnExecutor<'_, '_> {
     /// Runs and times a command. `is_alone`: it stands for one command outside a transaction.
     fn run_step(&mut self, command: &ResolvedCommand<'_>, is_alone: bool, out: &mut Reply) {
         let ResolvedCommand { spec, args, .. } = *command;
+        if unlikely!(self.keys.len() > SHORT_COMMANDS_MAX) {
+            self.relieve_runtime(RELIEF_DELAY);
+        }
         let begun = is_timed(spec, args, self.slowlog_threshold).then(Instant::now);
         match spec.run {
             ExecKind::Atomic(what) => self.run_scripting_command(what, args, out),
@@ -672,6 +686,12 @@ impl TxnExecutor<'_, '_> {
             self.may_be_long = true;
             self.record_slow(spec, args, begun.elapsed());
         }
+    }
+
+    /// Has another thread run the runtime's other tasks, from `delay` after the first call on.
+    #[cold]
+    fn relieve_runtime(&mut self, delay: Duration) {
+        self.relief.get_or_insert_with(|| RuntimeRelief::after(delay).into()).poll();
     }
 
     /// The slot of a key, if it is among the first that the transaction has declared.
@@ -880,7 +900,10 @@ impl TxnExecutor<'_, '_> {
                     .spill_above(self.txn, self.executor.engine.script_memory_limit(SIZE_MAX));
             }
             self.may_be_long = true;
-            let load = |key: &Vec<u8>| self.loaded.load(self.txn, key);
+            let load = |key: &Vec<u8>| {
+                self.relieve_runtime(RELIEF_DELAY);
+                self.loaded.load(self.txn, key)
+            };
             if let Err(why) = cold.iter().try_for_each(load) {
                 return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
             }

@@ -41,7 +41,6 @@ use kvorum_ring::database::{Database, name_of};
 use kvorum_runtime::cpu_timer::CpuTimer;
 use kvorum_runtime::host;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::task::StarvationProbe;
 use kvorum_runtime::time::{Instant, unix_time};
 use kvorum_runtime::{debug, info, warn};
 use kvorum_script::engine::{Options, ScriptEngine, ScriptRequest};
@@ -70,9 +69,6 @@ const BUSY_AFTER: Duration = Duration::from_millis(20);
 /// How often a long-running script lets other tasks count the keys that it has locked; some of them
 /// visit vnodes one at a time.
 const YIELD_INTERVAL: Duration = Duration::from_millis(1);
-
-/// How often a long-running script checks that it does not hold up the runtime's other tasks.
-const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The CPU time after which a script polls, however few instructions it has run.
 const POLL_TIMER_INTERVAL: Duration = Duration::from_millis(10);
@@ -217,8 +213,6 @@ struct ScriptHost<'h, 'r, 'u> {
     /// The script's keys and arguments.
     parts: &'h ScriptArgs<'h>,
     busy: Option<Arc<BusyScript>>,
-    /// Set once it is long-running, with the time of the next check.
-    probe: Option<(StarvationProbe, Instant)>,
     /// When other tasks may next count the locked keys, once it is long-running.
     yield_at: Option<Instant>,
     /// Bytes of the messages that wait for the end of the script.
@@ -245,7 +239,7 @@ impl ScriptArgs<'_> {
     pub(in crate::request) fn split<'a>(
         args: ArgSlice<'a>,
     ) -> Option<(ArgSlice<'a>, ArgSlice<'a>)> {
-        args[2..].split_at_checked(usize::try_from(parse_strict_integer(args[1])?).ok()?)
+        args.get(2..)?.split_at_checked(usize::try_from(parse_strict_integer(args[1])?).ok()?)
     }
 
     /// Reconstructs the client's FCALL request.
@@ -287,9 +281,7 @@ impl TxnExecutor<'_, '_> {
         else {
             return out.error("ERR malformed internal EVAL request, nothing was done");
         };
-        let known = ScriptSha::parse(digest)
-            .and_then(|digest| self.executor.scripting.scripts.get(&digest));
-        let script = match known.map_or_else(|| self.executor.scripting.scripts.load(text), Ok) {
+        let script = match self.executor.scripting.scripts.get_or_load(digest, text) {
             Ok(script) => script,
             Err(why) => return out.error(why),
         };
@@ -347,7 +339,6 @@ impl TxnExecutor<'_, '_> {
             begun,
             parts,
             busy: None,
-            probe: None,
             yield_at: None,
             published_size: 0,
         };
@@ -377,16 +368,6 @@ impl ScriptHost<'_, '_, '_> {
         // Last, so that a request that gives up at a lock finds the script to wait for.
         requests.engine.store.add_busy_script(&busy.vnodes);
         self.busy = Some(busy);
-    }
-
-    /// Has another thread run the runtime's other tasks.
-    fn relieve_runtime(&mut self) {
-        let now = Instant::now();
-        let (probe, due) = self.probe.get_or_insert_with(|| (StarvationProbe::spawn(), now));
-        if now >= *due {
-            probe.relieve_runtime();
-            *due = Instant::after(PROBE_INTERVAL);
-        }
     }
 
     /// Publishes the vnodes locked so far, if the script is long-running.
@@ -578,7 +559,7 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
                 self.mark_busy();
             }
             self.txn.txn.release_metadata();
-            self.relieve_runtime();
+            self.txn.relieve_runtime(Duration::ZERO);
             self.yield_at = Some(now + YIELD_INTERVAL);
         }
         match self.busy.as_ref().is_none_or(|busy| busy.may_go_on(self.txn.has_written())) {
