@@ -259,6 +259,7 @@ metrics! {
         Counter hints_forgotten: "Hints dropped after delivery to all replicas.",
         Counter peer_links_lost: "Links to peers that broke.",
         ShardedCounter deltas_received: "Changes received from coordinators.",
+        Counter deltas_merged_in_parallel: "Received writes that several threads merged together.",
         ShardedCounter deltas_sent: "Changes sent to other replicas.",
         Gauge stream_backlog_bytes: "Bytes of changes kept for peers that have not acknowledged them.",
         Gauge streams_with_gap: "Peers that need anti-entropy repair before a backlog is kept \

@@ -262,28 +262,19 @@ impl PeerHandler for NodePeerHandler {
         }
         node.executor.begin(&mut reader.batch);
         let _handling = node.busy.begin_handling(index, reader.batch.monotonic);
+        let mut numbered = std::iter::from_fn(|| Some((messages.next()?, messages.stream_seq())));
         let mut ahead: SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]> = SmallVec::new();
         loop {
             ahead.clear();
-            while ahead.len() < PREFETCH_WINDOW
-                && let Some(message) = messages.next()
-            {
-                ahead.push((message, messages.stream_seq()));
-            }
+            ahead.extend(numbered.by_ref().take(PREFETCH_WINDOW));
             if ahead.is_empty() {
                 break;
             }
-            reader.permits = Permits::default();
-            node.prefetch(ahead.iter().map(|(message, _)| message));
-            for (message, number) in &ahead {
-                if reader.batch.is_full() {
-                    node.commit_early(reader, index);
-                }
-                if reader.is_void {
-                    break;
-                }
-                node.handle_message(reader, index, message, *number);
-                node.executor.router.scheduler.serve_blocked_clients(&mut reader.batch);
+            if node.executor.receiver.may_merge_in_parallel(index, ahead.len()) {
+                ahead.extend(numbered.by_ref());
+                node.handle_long_read(reader, index, &mut ahead);
+            } else {
+                node.handle_window(reader, index, &ahead);
             }
         }
         let waited =
@@ -398,6 +389,52 @@ impl PeerHandler for NodePeerHandler {
 }
 
 impl Node {
+    /// Handles messages in order, each with its number in the stream.
+    fn handle_window(
+        self: &Arc<Node>,
+        reader: &mut LinkReader,
+        peer: MemberIndex,
+        messages: &[(Message<'_>, u64)],
+    ) {
+        reader.permits = Permits::default();
+        if messages.len() > 1 {
+            self.prefetch(messages.iter().map(|(message, _)| message));
+        }
+        for (message, number) in messages {
+            if reader.batch.is_full() {
+                self.commit_early(reader, peer);
+            }
+            if reader.is_void {
+                break;
+            }
+            self.handle_message(reader, peer, message, *number);
+            self.executor.router.scheduler.serve_blocked_clients(&mut reader.batch);
+        }
+    }
+
+    /// The same for any number, of which consecutive writes may be merged in parallel.
+    #[inline(never)] // Keeps its hot caller short.
+    fn handle_long_read(
+        self: &Arc<Node>,
+        reader: &mut LinkReader,
+        peer: MemberIndex,
+        messages: &mut SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]>,
+    ) {
+        // These concern the whole read, and would divide its writes.
+        let count = messages.len();
+        messages.retain(|(message, _)| !matches!(message, Message::AckRequest));
+        reader.must_ack |= messages.len() < count;
+        let is_write = |(message, _): &(Message<'_>, u64)| matches!(message, Message::Rep { .. });
+        for alike in messages.chunk_by(|one, next| is_write(one) == is_write(next)) {
+            let LinkReader { batch, waiting, is_void, .. } = reader;
+            if !*is_void && self.executor.receiver.merge_in_parallel(batch, peer, alike, waiting) {
+                self.executor.router.scheduler.serve_blocked_clients(batch);
+            } else {
+                alike.chunks(PREFETCH_WINDOW).for_each(|it| self.handle_window(reader, peer, it));
+            }
+        }
+    }
+
     /// Prefetches the keys of these messages. Most messages carry their key's vnode.
     fn prefetch<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
         let store = &self.engine.store;
@@ -463,7 +500,6 @@ impl Node {
         }
         match *message {
             Message::Rep { vnode, record } => {
-                self.cluster.on_replicated_write(peer, vnode);
                 let receiver = &self.executor.receiver;
                 receiver.merge_replicated(batch, (peer, number), vnode, record, &reader.waiting);
             }

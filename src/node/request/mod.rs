@@ -131,6 +131,7 @@ impl Executor {
         let inflight = Arc::new(Inflight::new(metrics));
         Arc::new_cyclic(|executor| {
             let receiver = Arc::new(ReplicaReceiver {
+                has_replica_reads: Default::default(),
                 engine: engine.clone(),
                 cluster: cluster.clone(),
                 replication: replication.clone(),

@@ -38,7 +38,10 @@ pub(crate) fn run(
 ) {
     match command {
         // As in Valkey, replica reads need no cluster mode.
-        Cluster::ReadOnly => return set_readonly(session, true, out),
+        Cluster::ReadOnly => {
+            server.node.executor.allow_replica_reads();
+            return set_readonly(session, true, out);
+        }
         Cluster::ReadWrite => return set_readonly(session, false, out),
         _ => {}
     }

@@ -11,6 +11,7 @@ mod hints;
 mod memory_limits;
 mod multi_key;
 mod names;
+mod parallel_merges;
 mod quorums;
 mod regions;
 mod surviving_copies;

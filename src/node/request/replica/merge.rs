@@ -76,18 +76,40 @@ impl ReplicaReceiver {
         bytes: &[u8],
         waiting: &SharedWaitingRecords,
     ) {
+        self.begin_replicated(peer, vnode);
+        let merged = self.merge_encoded(batch, vnode, bytes, None);
+        if !merged.is_stored {
+            self.on_unstored((peer, number), vnode, bytes, merged, waiting);
+        }
+    }
+
+    /// Records that a write of `peer` is about to change `vnode`.
+    #[inline]
+    pub(super) fn begin_replicated(&self, peer: MemberIndex, vnode: VnodeId) {
+        self.cluster.on_replicated_write(peer, vnode);
         self.cluster.unsettled.on_change(&self.engine.node_state, |pending| {
             self.accepts_changes_for(vnode)
                 && pending.on_streamed_write(self.cluster.routes.node(peer))
         });
-        let merged = self.merge_encoded(batch, vnode, bytes, None);
+    }
+
+    /// Keeps a write that was not stored from being acknowledged.
+    #[cold]
+    pub(super) fn on_unstored(
+        &self,
+        (peer, number): (MemberIndex, u64),
+        vnode: VnodeId,
+        bytes: &[u8],
+        merged: MergeResult,
+        waiting: &SharedWaitingRecords,
+    ) {
         if merged.lacks_base {
             let position = self.replication.begin_large_record(peer, number);
             // Its base may be on its way from a third region.
             let since =
                 MonotonicMs(self.cluster.monotonic_now().0 + self.replication.round_trip_ms(peer));
             waiting.lock().add(position, vnode, bytes, since);
-        } else if !merged.is_stored && self.accepts_changes_for(vnode) {
+        } else if self.accepts_changes_for(vnode) {
             self.replication.begin_large_record(peer, number);
             self.replication.close_link(peer);
         }

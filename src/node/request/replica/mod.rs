@@ -14,6 +14,7 @@ pub(crate) mod dependent_record;
 pub(crate) mod large_record;
 pub(crate) mod merge;
 mod orphans;
+mod parallel_merge;
 mod state_in_parts;
 mod waiting_records;
 
@@ -25,4 +26,5 @@ pub(crate) struct ReplicaReceiver {
     pub(super) local: Arc<LocalExecutor>,
     pub(super) executor: Weak<Executor>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) has_replica_reads: parallel_merge::ReplicaReadFlag,
 }
