@@ -122,3 +122,26 @@ fn publisher_does_not_wait_for_another_region() {
         }
     });
 }
+
+/// The transactions have different coordinators, of which one is slow. Their client leaves early.
+#[test]
+fn pipelined_transactions_run_together_and_publish_in_order() {
+    simulate(|| {
+        for options in [Options::new(3, 3, 1, 2), Options::new(3, 3, 1, 2).together()] {
+            let cluster = Cluster::with(options);
+            kvorum_net::simulated::set_round_trip(Duration::from_millis(20));
+            cluster.throttle(3, 20_000);
+            for at in [1, 2] {
+                let (mut subscriber, began) = (subscribe(&cluster, 2), Instant::now());
+                let txn = |nth| format!("MULTI\r\nSET {nth} 1\r\nPUBLISH news {nth}\r\nEXEC\r\n");
+                let pipeline = String::from_iter((0..100).map(txn));
+                cluster.client(at).send_raw(pipeline.as_bytes()).unwrap();
+                for nth in 0..100 {
+                    let message = show(&subscriber.receive().unwrap());
+                    assert_eq!(message, format!("[message news {nth}]"));
+                }
+                assert!(began.elapsed() < Duration::from_millis(1_500), "{:?}", began.elapsed());
+            }
+        }
+    });
+}

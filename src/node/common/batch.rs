@@ -66,6 +66,9 @@ pub(crate) enum ReplyTo {
     Blocked { blocked: Arc<BlockedClients>, id: WaiterId },
 }
 
+/// A position in a connection's reply queue.
+pub(crate) type ReplyPosition = (Arc<ReplyQueue>, u64);
+
 /// Gives the destination of a reply that has to wait. It is called at most once.
 pub(crate) type TakeReplyTo<'t> = &'t mut dyn FnMut() -> ReplyTo;
 
@@ -96,14 +99,18 @@ impl ReplyTo {
 
     /// The local connection that the reply goes to, if any.
     pub(crate) fn client(&self) -> Option<Arc<ReplyQueue>> {
+        self.position().map(|(replies, _)| replies)
+    }
+
+    fn position(&self) -> Option<ReplyPosition> {
         match self {
-            ReplyTo::Session { replies, .. } => Some(replies.clone()),
-            ReplyTo::Run(run) => Some(run.queue.clone()),
+            ReplyTo::Session { replies, position } => Some((replies.clone(), *position)),
+            ReplyTo::Run(run) => Some((run.queue.clone(), run.position)),
             _ => None,
         }
     }
 
-    /// The same, also for a part of a request.
+    /// Like [`ReplyTo::client`], but also for a part of a request.
     pub(crate) fn caller(&self) -> Option<Arc<ReplyQueue>> {
         match self {
             ReplyTo::Part { gather, .. } => gather.caller(),
@@ -336,8 +343,8 @@ pub struct Batch {
     pub(crate) forwarded_messages: Vec<PendingMessage>,
     /// On a link: the early replies that hold once the batch is committed, each with its sender and id.
     pub(crate) early_replies: Vec<(MemberIndex, u64, ReplyBytes)>,
-    /// The messages of each successful transaction, sent with the batch, and its local client.
-    pub(crate) committed_messages: Vec<(Vec<PendingMessage>, Option<Arc<ReplyQueue>>)>,
+    /// The messages of each successful transaction, sent with the batch, and its local reply.
+    pub(crate) committed_messages: Vec<(Vec<PendingMessage>, Option<ReplyPosition>)>,
     /// Each client whose messages the batch sends, with a peer that must confirm them.
     pub(crate) publishers: Vec<(Arc<ReplyQueue>, MemberIndex)>,
     /// The peers to which the batch sends keyspace events.
@@ -507,7 +514,11 @@ impl Batch {
         }
         match reply_to {
             ReplyTo::Session { replies, position } => self.replies.fill(replies, position, reply),
-            ReplyTo::Run(run) => {
+            ReplyTo::Run(mut run) => {
+                if status == FwdStatus::Ok && !run.messages.is_empty() {
+                    let position = Some((run.queue.clone(), run.position));
+                    self.committed_messages.push((std::mem::take(&mut run.messages), position));
+                }
                 self.replies.fill_run(run, (status != FwdStatus::Ok).then_some(reply))
             }
             ReplyTo::RunPart(part) => {
@@ -539,7 +550,7 @@ impl Batch {
                         let kind = kind.code() | PUBLISH_TO_ALL;
                         self.to(peer).send(&Message::Publish { kind, channel, text: payload });
                     }),
-                    None => self.committed_messages.push((messages, reply_to.client())),
+                    None => self.committed_messages.push((messages, reply_to.position())),
                 }
                 self.complete(*reply_to, status, reply);
             }

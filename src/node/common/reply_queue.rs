@@ -24,6 +24,7 @@ use kvorum_runtime::lock::Mutex;
 
 use super::blocked_clients::BlockedAt;
 use super::command_trace::{ClientDescription, SlowCommand, SlowCommandSink};
+use super::publish_batch::PendingMessage;
 use super::push_queue::PushQueue;
 use super::run_replies::{RunPart, RunReplies};
 
@@ -71,6 +72,8 @@ struct ReplyRing {
     pushes: PushQueue,
     slow: Vec<SlowCommand>,
     barriers: MessageBarriers,
+    /// The messages of successful transactions by position, while a session publishes them.
+    messages: Option<VecDeque<(u64, Vec<PendingMessage>)>>,
 }
 
 impl ReplyRing {
@@ -102,6 +105,8 @@ pub struct ReplyQueue {
     has_slow: AtomicBool,
     /// Whether there are barriers to take.
     has_barriers: AtomicBool,
+    /// Whether there are held messages.
+    has_messages: AtomicBool,
     slow_sink: OnceLock<Box<dyn SlowCommandSink>>,
     client: OnceLock<Weak<dyn ClientDescription>>,
     /// Whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`], and whether it
@@ -370,6 +375,37 @@ impl ReplyQueue {
             true => std::mem::take(&mut self.ring.lock().slow),
             false => Vec::new(),
         }
+    }
+
+    /// Has the messages of transactions wait here, so that they are published in request order.
+    pub fn begin_holding_messages(&self) {
+        self.ring.lock().messages = Some(VecDeque::new());
+    }
+
+    /// Takes the messages for a position that is about to be filled, if it holds messages.
+    pub(crate) fn hold_messages(&self, position: u64, messages: &mut Vec<PendingMessage>) {
+        if let Some(held) = &mut self.ring.lock().messages {
+            let at = held.partition_point(|(other, _)| *other <= position);
+            held.insert(at, (position, std::mem::take(messages)));
+            self.has_messages.store(true, Ordering::Release);
+        }
+    }
+
+    /// Whether it has any.
+    #[inline]
+    pub fn has_messages(&self) -> bool {
+        self.has_messages.load(Ordering::Acquire)
+    }
+
+    /// Returns those of the drained replies. With `is_last` it returns all, and holds no more.
+    pub(crate) fn take_messages(&self, is_last: bool) -> Vec<PendingMessage> {
+        let ReplyRing { front, messages, .. } = &mut *self.ring.lock();
+        let Some(held) = messages else { return Vec::new() };
+        let count = held.partition_point(|(position, _)| is_last || position < front);
+        let due = held.drain(..count).flat_map(|(_, messages)| messages).collect();
+        self.has_messages.store(!held.is_empty(), Ordering::Release);
+        messages.take_if(|_| is_last);
+        due
     }
 
     /// Records a barrier that `peer` must acknowledge before the next replies are written.

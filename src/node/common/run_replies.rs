@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 
 use kvorum_runtime::lock::Mutex;
 
+use super::publish_batch::PendingMessage;
 use super::reply_queue::ReplyQueue;
 
 /// Enough for a few short replies.
@@ -21,13 +22,21 @@ pub(crate) struct RunReplies {
     pub(super) bytes: Vec<u8>,
     /// The replies that need the confirmation. Others, such as `+QUEUED`, only keep their order.
     unconfirmed: SmallVec<[Range<usize>; 16]>,
+    /// What its transactions publish once they are confirmed.
+    pub(crate) messages: Vec<PendingMessage>,
 }
 
 impl RunReplies {
     /// Reserves the next position in `queue`.
     pub(crate) fn new(queue: &Arc<ReplyQueue>) -> Box<RunReplies> {
         let (bytes, unconfirmed) = (Vec::with_capacity(SIZE_INITIAL), SmallVec::new());
-        Box::new(RunReplies { queue: queue.clone(), position: queue.reserve(), bytes, unconfirmed })
+        Box::new(RunReplies {
+            queue: queue.clone(),
+            position: queue.reserve(),
+            bytes,
+            unconfirmed,
+            messages: Vec::new(),
+        })
     }
 
     pub(crate) fn push(&mut self, reply: &[u8], needs_confirmation: bool) {

@@ -252,12 +252,24 @@ impl PubSub {
             return;
         }
         let events = (std::mem::take(&mut batch.events.messages), None);
-        for (messages, publisher) in
+        for (mut messages, reply) in
             std::iter::once(events).chain(std::mem::take(&mut batch.committed_messages))
         {
-            for PendingMessage { kind, channel, payload } in messages {
-                self.publish(batch, publisher.as_ref(), (kind, &channel, &payload));
+            if let Some((replies, position)) = &reply {
+                replies.hold_messages(*position, &mut messages);
             }
+            self.publish_all(batch, reply.as_ref().map(|(replies, _)| replies), messages);
+        }
+    }
+
+    pub(crate) fn publish_all(
+        &self,
+        batch: &mut Batch,
+        publisher: Option<&Arc<ReplyQueue>>,
+        messages: Vec<PendingMessage>,
+    ) {
+        for PendingMessage { kind, channel, payload } in messages {
+            self.publish(batch, publisher, (kind, &channel, &payload));
         }
     }
 

@@ -275,8 +275,7 @@ impl Run {
         {
             self.join(batch, reply, size)
         } else {
-            let reply_to = self.start_waiting(offered, awaited, reply, size);
-            let reply_to = router.local.attach_publishes(batch, reply_to);
+            let reply_to = self.start_waiting(batch, offered, awaited, reply, size);
             router.coordinator.await_acks(
                 batch,
                 (candidates, replicas),
@@ -307,8 +306,7 @@ impl Run {
         if self.can_join(batch, awaited) {
             return self.join(batch, reply, 0);
         }
-        let reply_to = self.start_waiting(offered, awaited, reply, 0);
-        let reply_to = scheduler.local.attach_publishes(batch, reply_to);
+        let reply_to = self.start_waiting(batch, offered, awaited, reply, 0);
         batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::new());
         ReplyState::Waiting
     }
@@ -340,7 +338,6 @@ impl Run {
         self.waiting.is_some_and(|waiting| {
             waiting.awaited == awaited
                 && waiting.size < LARGE
-                && batch.txn_messages.is_empty()
                 && batch.run_replies(waiting.position).is_some()
         })
     }
@@ -348,12 +345,16 @@ impl Run {
     fn join(&mut self, batch: &mut Batch, reply: &[u8], size: usize) -> ReplyState {
         let waiting = self.waiting.as_mut().expect("the reply can join");
         waiting.size += size;
-        batch.run_replies(waiting.position).expect("the reply can join").push(reply, true);
+        let mut messages = mem::take(&mut batch.txn_messages);
+        let replies = batch.run_replies(waiting.position).expect("the reply can join");
+        replies.push(reply, true);
+        replies.messages.append(&mut messages);
         ReplyState::Joined
     }
 
     fn start_waiting(
         &mut self,
+        batch: &mut Batch,
         offered: &RunRequest<'_>,
         awaited: AwaitedEvent,
         reply: &[u8],
@@ -361,6 +362,7 @@ impl Run {
     ) -> ReplyTo {
         let mut replies = RunReplies::new(offered.replies);
         replies.push(reply, true);
+        replies.messages = mem::take(&mut batch.txn_messages);
         self.waiting = Some(WaitingReplies { position: replies.position, awaited, size });
         ReplyTo::Run(replies)
     }

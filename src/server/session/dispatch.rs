@@ -314,8 +314,8 @@ impl Session {
         if let ([b'-', ..], Some(ran)) = (reply, self.timer.ran) {
             self.record_error(server, Ok(ran), reply);
         }
+        self.may_publish |= matches!(spec.run, ExecKind::Atomic(_));
         if outcome == ReplyState::Waiting {
-            self.may_publish |= matches!(spec.run, ExecKind::Atomic(_));
             self.add_pending(ExpectedReply::Ready);
             if !self.can_share_replies() {
                 self.run.close_replies();

@@ -14,6 +14,7 @@
 //!
 //! The last four hold only while the routes stay as they were when the earlier request was sent.
 
+use super::subscriptions::is_publish;
 use kvorum_base::hash::{HashSeed, PrehashedMap};
 use kvorum_base::id::{NodeId, Slot};
 use kvorum_command::spec::flags::Flag;
@@ -76,11 +77,14 @@ impl RequestScope {
     }
 }
 
-/// Whether every command of the transaction with these arguments names all its keys.
+/// Whether every command of the transaction with these arguments names all its keys. Its messages
+/// are published after all earlier replies in any case.
 fn names_all_keys(args: &[&[u8]]) -> bool {
     let is_named = |step: &TxnStep<'_>| match step {
         TxnStep::Command(args) => {
-            lookup_spec(args).is_ok_and(|spec| RequestScope::of(spec, args) == RequestScope::Keys)
+            is_publish(args)
+                || lookup_spec(args)
+                    .is_ok_and(|spec| RequestScope::of(spec, args) == RequestScope::Keys)
         }
         TxnStep::Replied(_) => true,
     };

@@ -245,20 +245,22 @@ pub(super) async fn run(
     let certificate_user = origin.certificate_user.take();
     let client = server.clients.register(origin, stream.fd(), clock::now());
     metrics.connected_clients.add(1);
-    let _place = ClientGuard { server: &server, client: client.id };
+    let place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());
     session.connect_slowlog(&server);
+    if session.readonly {
+        server.node.executor.allow_replica_reads();
+    }
     session.log_in_implicitly(&server, certificate_user);
     let mut input = BytesMut::with_capacity(READ_SIZE);
     if let Some(prelude) = prelude {
         let Ok(rest) = prelude(&server, &mut session, stream).await else { return };
         (stream, input) = rest;
     }
+    session.replies.begin_holding_messages();
     let outcome = unless_killed(&client, session.run_loop(&server, &mut stream, input)).await;
-    if server.node.may_reject_clients() {
-        // What follows may wait for a stalled disk.
-        drop(stream);
-    }
+    // What follows may wait for a stalled disk.
+    let stream = Some(stream).filter(|_| !server.node.may_reject_clients());
     session.unsubscribe_all(&server);
     session.stop_monitor(&server);
     session.stop_tracking(&server);
@@ -270,6 +272,8 @@ pub(super) async fn run(
     if let Err(error) = outcome {
         debug!(client = client.id, %error, "connection broke");
     }
+    drop((place, stream));
+    session.publish_remaining_messages(&server).await;
 }
 
 /// Unregisters a client however its connection ends, including by a panic.
@@ -421,7 +425,7 @@ impl Session {
                 self.buffer_size_max = self.buffer_size_max.max(input_size);
                 if self.accepts_pushes && self.pending == 0 {
                     // These replies bypass the queue, and would overtake the pushes in it.
-                    self.drain(&mut out);
+                    self.drain(server, &mut out);
                 }
                 reason = self.run_batch(server, &mut input, &mut scanner, &mut out);
                 if input_size > REUSE_SIZE_MAX && input.len() <= READ_SIZE {
@@ -531,7 +535,7 @@ impl Session {
                 SessionEvent::Ready => {
                     let (was_gone, mark) =
                         (self.is_read_closed && self.blocked.is_some(), out.bytes.len());
-                    self.drain(&mut out);
+                    self.drain(server, &mut out);
                     self.wait_for_subscribers(server).await;
                     self.settle_answered_exec(server);
                     if was_gone && self.blocked.is_none() && is_null_reply(&out.bytes[mark..]) {
@@ -600,10 +604,13 @@ impl Session {
             }
     }
 
-    /// Moves the replies that are next in order to `out`.
-    fn drain(&mut self, out: &mut Reply) {
+    /// Moves the replies that are next in order to `out`, and publishes their messages.
+    fn drain(&mut self, server: &Server, out: &mut Reply) {
         let (before, mark) = (self.pending, out.bytes.len());
         self.pending = self.replies.drain(&mut out.bytes);
+        if self.replies.has_messages() {
+            server.node.executor.publish_held(&mut self.batch, &self.replies, false);
+        }
         self.window.complete(before - self.pending, out.bytes.len() - mark);
         self.order.complete(before - self.pending, self.pending);
         if self.pending == 0 {
@@ -691,16 +698,29 @@ impl Session {
         writer: &mut StreamWriter,
         out: &mut Reply,
     ) -> io::Result<()> {
+        self.drain_in_flight(server, out).await;
+        self.wait_for_subscribers(server).await;
+        self.flush_and_close(writer, out).await
+    }
+
+    /// Waits for all replies but that of a blocking command, within a timeout.
+    async fn drain_in_flight(&mut self, server: &Server, out: &mut Reply) {
         let _ = timeout(DRAIN_TIMEOUT, async {
-            // Do not wait for a blocking command.
+            self.drain(server, out);
             while self.pending > usize::from(self.blocked.is_some()) && !self.replies.is_lost() {
                 self.replies.ready().await;
-                self.drain(out);
+                self.drain(server, out);
             }
         })
         .await;
-        self.wait_for_subscribers(server).await;
-        self.flush_and_close(writer, out).await
+    }
+
+    /// A transaction that succeeds publishes its messages, although its client has gone.
+    async fn publish_remaining_messages(&mut self, server: &Server) {
+        if self.may_publish {
+            self.drain_in_flight(server, &mut Reply::default()).await;
+            server.node.executor.publish_held(&mut self.batch, &self.replies, true);
+        }
     }
 
     /// Waits until the messages that the ready replies report are at their subscribers' nodes.

@@ -19,6 +19,7 @@ use kvorum_ring::database::Database;
 use super::Session;
 use super::look_ahead::ScannedRequest;
 use super::pipeline::Arguments;
+use super::subscriptions::is_publish;
 use crate::Server;
 
 /// A connection's queued commands and watched keys.
@@ -268,8 +269,10 @@ impl Session {
     /// Whether EXEC must wait for earlier replies, which may concern its keys or carry the state of
     /// watched keys.
     pub(crate) fn exec_must_wait(&self, server: &Server, spec: &Spec) -> bool {
-        let must_follow =
-            |queued: QueuedCommand<'_>| self.must_follow(server, queued.spec, &queued.args(), true);
+        let must_follow = |queued: QueuedCommand<'_>| {
+            let args = queued.args();
+            !is_publish(&args) && self.must_follow(server, queued.spec, &args, true)
+        };
         let mut queued = self.multi.commands();
         matches!(spec.run, ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)))
             && (self.is_watching() || !self.order.is_empty() && queued.any(must_follow))

@@ -236,7 +236,11 @@ impl Session {
         if unlikely!(self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args))) {
             return Some(StopReason::ClientPause);
         }
-        if unlikely!(self.may_publish) && is_publish(args) {
+        // Transactions publish in the order of their replies, unless they span shards.
+        if unlikely!(self.may_publish)
+            && is_publish(args)
+            && (!self.multi.is_open() || server.node.executor.groups.has_shards())
+        {
             return Some(StopReason::AwaitReplies);
         }
         if unlikely!(self.publishes_remotely)

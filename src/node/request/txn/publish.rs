@@ -5,19 +5,32 @@
 //!  client ─► n2 ─► n1: transaction ─► W copies ─► messages, reply ─► n2 ─► subscribers
 //! ```
 //!
-//! They return to the client's node and are published from there, so they stay in order with the
-//! client's own PUBLISH commands. As for those, the reply waits for the subscribers' nodes.
+//! They return to the client's session, which publishes them when it reaches their reply. So they
+//! follow all its earlier writes and messages. The reply then waits for the subscribers' nodes.
+
+use std::sync::Arc;
 
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::publish_batch::{ChannelKind, PendingMessage};
-use crate::common::reply_queue::ReplyBytes;
+use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::{DONE, Progress, RequestOutcome};
+use crate::request::Executor;
 use crate::request::local::LocalExecutor;
 use kvorum_command::spec::handler::Pubsub;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 
 use super::TxnExecutor;
+
+impl Executor {
+    /// Publishes the messages of a session's drained replies, between two of its batches. With
+    /// `is_last` it publishes all, and later ones wait for nothing.
+    pub fn publish_held(&self, batch: &mut Batch, replies: &Arc<ReplyQueue>, is_last: bool) {
+        self.begin(batch);
+        self.pubsub.publish_all(batch, Some(replies), replies.take_messages(is_last));
+        self.coordinator.flush(batch);
+    }
+}
 
 impl LocalExecutor {
     /// Wraps `reply_to` so that the last transaction's messages are published before its reply.
