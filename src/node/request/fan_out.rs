@@ -269,6 +269,7 @@ impl QuorumCoordinator {
         };
         // Move the runtime's other tasks to another thread meanwhile.
         block_in_place(|| {
+            all.prepare_flush(&self.engine.store, batch.now);
             all.write_each(&self.engine.store, &self.local.exclusive_txn, batch.now, flush)
         });
         // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 
 use kvorum_base::branch_hint::cold_path;
 use kvorum_base::id::{Actor, VnodeId};
-use kvorum_base::time::Dot;
+use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::wire::Cursor;
 use kvorum_causality::context::CausalContext;
 use kvorum_ring::database::{Database, flush_marker_key, flush_marker_scope};
@@ -34,6 +34,7 @@ use super::accounting::{BlockStats, LastWrites};
 use super::block::{Block, Encoding};
 use super::cold_read::ColdRecord;
 use super::vnode_read::context_of;
+use super::vnode_set::VnodeSet;
 use super::vnode_write::VnodeWrite;
 
 /// Before it scans more keys, a thread hands its other tasks to another one.
@@ -162,7 +163,7 @@ impl FlushSummary {
 
     /// The last writes of all actors, if they are known and flushing `scope` leaves only internal
     /// keys.
-    fn last_dots_if_total(&self, scope: FlushScope) -> Option<&[Dot]> {
+    pub(super) fn last_dots_if_total(&self, scope: FlushScope) -> Option<&[Dot]> {
         let is_all =
             scope.is_none() || scope == Some(Database::FIRST) && self.in_other_databases == 0;
         (is_all && !self.is_incomplete).then_some(&self.last)
@@ -396,6 +397,24 @@ impl VnodeWrite<'_> {
         }
         self.release(hash, key);
         self.replay_entry(hash, key, entry, base, false);
+    }
+}
+
+impl VnodeSet {
+    /// Does the scans that a flush may need, one vnode at a time, before it locks them all.
+    pub fn prepare_flush(&self, store: &Store, now: UnixMs) {
+        for &vnode in self.as_slice() {
+            store.write(vnode, now, |keys| {
+                if keys.vnode.flush_summary.is_incomplete
+                    && !keys.vnode.is_only_replica
+                    && let FlushScan::Covered(seen, _) = keys.scan_for_flush(None)
+                {
+                    let summary = &mut keys.vnode.flush_summary;
+                    seen.vector().iter().for_each(|mark| summary.record_dot(mark.dot));
+                    summary.is_incomplete = false;
+                }
+            });
+        }
     }
 }
 

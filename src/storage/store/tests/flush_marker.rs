@@ -22,6 +22,7 @@ use kvorum_value::view::ValueKind;
 use crate::store::Store;
 use crate::store::gc_watermark::SLICE_MS;
 use crate::store::merge::MergeOutcome;
+use crate::store::vnode_set::VnodeSet;
 
 const VNODE: VnodeId = VnodeId(1);
 const KEYS: u8 = 6;
@@ -343,6 +344,22 @@ fn flushed_memory_is_unaccounted_at_once_and_freed_lazily() {
     assert!(store.used() < empty + 1_000, "{} bytes", store.used());
     let steps = std::iter::from_fn(|| store.free_batch().then_some(())).count();
     assert!(steps > 3, "{steps} steps");
+}
+
+#[test]
+fn prepared_flush_knows_the_writes_of_three_authors_without_a_scan() {
+    let (store, now) = (Store::new(4, HashSeed(7)), UnixMs(1_000));
+    let put = Mutation::Put { value: b"value".into(), expire: Expire::Clear };
+    let writers = || store.state(VNODE).flush_summary.last_dots_if_total(None).map(<[_]>::len);
+    for node in 1..=3 {
+        let (actor, out) = (Actor::new(NodeId(node), Boot(1)), &mut BytesMut::new());
+        store
+            .write(VNODE, now, |keys| keys.apply(b"key", &put, actor, out).map(drop))
+            .expect("room");
+    }
+    assert_eq!(writers(), None);
+    VnodeSet::new([VNODE].into_iter(), 4).prepare_flush(&store, now);
+    assert_eq!(writers(), Some(3));
 }
 
 #[test]
