@@ -365,6 +365,11 @@ impl<T> BlockedQueue<T> {
         ids
     }
 
+    /// The waiters that are not running.
+    pub fn queued(&self) -> impl Iterator<Item = &T> {
+        self.waiters.values().filter(|it| it.state == WaiterState::Queued).map(|it| &it.payload)
+    }
+
     /// Removes the queued waiters that match `wanted`, in arrival order.
     pub fn remove_queued_where(
         &mut self,

@@ -21,12 +21,14 @@
 //! | [`rules`] | the safety rules by name, for the simulation's mutants |
 //! | `clock` | the group clock |
 //! | [`held`] | replies that wait for a commit |
+//! | [`receipts`] | what became of forwarded writes whose leader has failed |
 //! | [`txn`] | atomic requests across groups |
 
 mod clock;
 pub mod held;
 pub mod lane;
 pub mod message;
+pub mod receipts;
 pub mod replica;
 pub mod rules;
 pub mod txn;

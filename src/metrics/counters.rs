@@ -245,6 +245,9 @@ metrics! {
         Counter tryagain: "-TRYAGAIN replies: too few responses in time; not executed.",
         Counter clusterdown: "-CLUSTERDOWN replies: no coordinator was available; not executed.",
         Counter uncertain: "-UNCERTAIN replies: a write that may or may not survive.",
+        Counter linear_writes_recovered: "Forwarded writes whose reply was read from the log, after their leader or link failed.",
+        Counter linear_writes_resent: "Forwarded writes that were sent again, since they had provably not run.",
+        Counter linear_writes_uncertain: "Forwarded writes at level linear whose outcome could not be found.",
     }
     Peers {
         Counter suspicions: "Times that the failure detector suspected a member.",

@@ -19,6 +19,7 @@ use kvorum_base::wire::Cursor;
 use kvorum_causality::watermark::Watermark;
 use kvorum_command::spec::handler::AdminCommand;
 use kvorum_coordinator::handover::DeathVote;
+use kvorum_linear::receipts::SessionId;
 use kvorum_membership::incarnation::{Incarnation, IncarnationTable};
 use kvorum_peer::frame;
 use kvorum_peer::identity::RemoteIdentity;
@@ -27,8 +28,10 @@ use kvorum_peer::message::{Message, PUT_FROM_EXCHANGE, PUT_NO_ACK};
 use kvorum_peer::outbox::Outbox;
 use kvorum_peer::state::DownReason;
 use kvorum_peer::stream_receiver::PendingSeqs;
+use kvorum_raft::log::Term;
 use kvorum_resp::reply::Reply;
 use kvorum_resp::scanner::RequestScanner;
+use kvorum_ring::topology::groups::GroupId;
 use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::block_in_place;
@@ -109,7 +112,7 @@ fn key_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     match *message {
         Message::Rep { record, .. } => record::decode_key(record).ok(),
         Message::Check { key, .. } => Some(key),
-        Message::Fwd { request, .. } => peek_key(request),
+        Message::Fwd { request, .. } | Message::SessionFwd { request, .. } => peek_key(request),
         _ => None,
     }
 }
@@ -231,7 +234,7 @@ impl PeerHandler for NodePeerHandler {
         node.topology.check_fenced();
         let mut batch = node.executor.batch();
         node.executor.begin(&mut batch);
-        node.executor.drop_blocked_of_peer(index);
+        node.executor.drop_requests_of_peer(index);
         node.executor.on_stream_lost(&mut batch, index);
         node.executor.coordinator.on_operations_link_lost(&mut batch, index);
         node.executor.router.on_stepped_back(&mut batch, index);
@@ -517,8 +520,20 @@ impl Node {
             Message::Fwd { id, options, deadline_ms, request } => {
                 self.on_forward(
                     reader,
-                    &IncomingForward { peer, id, options, deadline_ms, request },
+                    &IncomingForward { peer, id, options, deadline_ms, session: None, request },
                 );
+            }
+            Message::SessionFwd { id, options, deadline_ms, session, wants_receipt, request } => {
+                let session = Some((SessionId(session), wants_receipt));
+                self.on_forward(
+                    reader,
+                    &IncomingForward { peer, id, options, deadline_ms, session, request },
+                );
+            }
+            Message::OpenSession { group, session, term } => {
+                if let Some(group) = self.executor.groups.by_id(GroupId(group)) {
+                    group.served.lock().open(peer, SessionId(session), Term(term));
+                }
             }
             Message::FwdReply { id, status, reply } => {
                 self.cluster.routes.set_slow(peer, false);

@@ -90,6 +90,8 @@ mod kind {
     pub(super) const GOSSIP_DELTA: u8 = 44;
     pub(super) const EARLY_REPLY: u8 = 45;
     pub(super) const ACK_REQUEST: u8 = 46;
+    pub(super) const OPEN_SESSION: u8 = 47;
+    pub(super) const SESSION_FWD: u8 = 48;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -184,7 +186,7 @@ pub enum FwdStatus {
     NotRun,
     /// It may have run.
     Uncertain,
-    /// It was blocked and has been released without running: retry at the current coordinator.
+    /// It was blocked, or in a session, and will not run here: retry at the current coordinator.
     Unserved,
 }
 
@@ -268,6 +270,26 @@ pub enum Message<'a> {
         /// Milliseconds until the request times out; 0: it blocks until [`Self::FwdCancel`].
         deadline_ms: u32,
         /// The request as the client sent it, in RESP.
+        request: &'a [u8],
+    },
+    /// Opens a session with the leader of a `linear` group, on this link.
+    OpenSession {
+        /// The group's number.
+        group: u64,
+        /// The session's random id.
+        session: u64,
+        /// The only term in which its requests may run.
+        term: u64,
+    },
+    /// A `Fwd` in such a session. It runs at the receiver or nowhere.
+    #[expect(missing_docs, reason = "as in `Fwd` and `OpenSession`")]
+    SessionFwd {
+        id: u64,
+        options: ForwardOptions,
+        deadline_ms: u32,
+        session: u64,
+        /// Whether its reply is to be logged with it.
+        wants_receipt: bool,
         request: &'a [u8],
     },
     /// The sender of a `Fwd` has stopped waiting. The receiver replies at once, unless it already
@@ -606,6 +628,19 @@ impl<'a> Message<'a> {
                 header.put_u32(deadline_ms);
                 header.finish(request, out);
             }
+            Message::OpenSession { group, session, term } => {
+                let mut header = header_with_u64(kind::OPEN_SESSION, group);
+                header.put_u64(session);
+                header.finish(&term.to_le_bytes(), out);
+            }
+            Message::SessionFwd { id, options, deadline_ms, session, wants_receipt, request } => {
+                let mut header = header_with_u64(kind::SESSION_FWD, id);
+                header.put(&options.encode());
+                header.put_u32(deadline_ms);
+                header.put_u64(session);
+                header.put_u8(wants_receipt.into());
+                header.finish(request, out);
+            }
             Message::EntryRequest { id, key } => {
                 header_with_u64(kind::ENTRY_REQUEST, id).finish(key, out);
             }
@@ -752,6 +787,19 @@ impl<'a> Message<'a> {
                 id: cursor.u64()?,
                 options: ForwardOptions::decode([cursor.u8()?, cursor.u8()?, cursor.u8()?]),
                 deadline_ms: cursor.u32()?,
+                request: cursor.rest(),
+            },
+            kind::OPEN_SESSION => {
+                let (group, session, term) = (cursor.u64()?, cursor.u64()?, cursor.u64()?);
+                cursor.end()?;
+                Message::OpenSession { group, session, term }
+            }
+            kind::SESSION_FWD => Message::SessionFwd {
+                id: cursor.u64()?,
+                options: ForwardOptions::decode([cursor.u8()?, cursor.u8()?, cursor.u8()?]),
+                deadline_ms: cursor.u32()?,
+                session: cursor.u64()?,
+                wants_receipt: cursor.u8()? != 0,
                 request: cursor.rest(),
             },
             kind::ENTRY_REQUEST => Message::EntryRequest { id: cursor.u64()?, key: cursor.rest() },

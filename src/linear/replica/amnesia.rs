@@ -276,6 +276,6 @@ pub fn split_term(term: u64) -> (u64, u32) {
     (term >> RECOVERIES_SHIFT, term as u32)
 }
 
-fn history_of(term: Term) -> u64 {
+pub(crate) fn history_of(term: Term) -> u64 {
     term.0 >> HISTORY_SHIFT
 }

@@ -20,6 +20,7 @@ pub mod disk_space;
 mod divergence;
 mod idle;
 mod leader;
+pub mod leader_progress;
 mod pacing;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -63,6 +63,8 @@ pub(crate) enum Capability {
     GossipDeltas = 36,
     /// Replies that travel with their write's record, and delayed acknowledgements.
     EarlyReplies = 37,
+    /// [Sessions and receipts](kvorum_linear::receipts) in `linear` groups.
+    Receipts = 38,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -101,6 +103,7 @@ impl Capabilities {
         Capability::BusyReports,
         Capability::GossipDeltas,
         Capability::EarlyReplies,
+        Capability::Receipts,
     ]);
 
     /// What is assumed of a peer until its first handshake.

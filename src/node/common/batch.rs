@@ -31,12 +31,14 @@ use super::held_output::{GatePermit, HeldOutput};
 use super::hit_stats::HitStats;
 use super::keyspace_events::KeyspaceEvents;
 use super::publish_batch::{PendingMessage, PublishBatch};
+use super::receipt::SESSION_REQUEST;
 use super::reply_queue::{BatchReplies, ReplyBytes, ReplyQueue};
 use super::run_replies::{RunPart, RunReplies};
 use super::scatter_gather::ScatterGather;
 use super::script_cache::PeerLookup;
 use super::slab::SlabKey;
 use super::watched_keys::WatchedKeys;
+use kvorum_raft::log::Term;
 
 /// Sent to a peer in place of a reply that exceeds the frame size.
 pub(crate) const REPLY_TOO_LONG: &[u8] =
@@ -116,6 +118,11 @@ impl ReplyTo {
             ReplyTo::Part { gather, .. } => gather.caller(),
             _ => self.client(),
         }
+    }
+
+    /// Whether a peer has forwarded the request in a session.
+    pub(crate) fn is_in_session(&self) -> bool {
+        matches!(self, ReplyTo::Peer { id, .. } if id & SESSION_REQUEST != 0)
     }
 
     /// The peer that forwarded the request, if any.
@@ -356,6 +363,8 @@ pub struct Batch {
     /// Bytes of the cold values that it has loaded, and of the large records and, under a memory
     /// limit, the data that it has added.
     pub(crate) added_size: usize,
+    /// The keys that its task has evicted since it last let the runtime look for I/O.
+    pub(crate) evicted_count: u64,
     /// Whether the client's fan-out reads leave out the vnodes that another node coordinates.
     pub scans_own_slots: bool,
     /// Whether a request of several keys loads cold values under its locks. Otherwise values that do
@@ -412,6 +421,7 @@ impl Batch {
             slow: Vec::new(),
             has_writes: false,
             added_size: 0,
+            evicted_count: 0,
             scans_own_slots: false,
             loads_under_locks: false,
             commit: CommitPoint::default(),
@@ -488,6 +498,11 @@ impl Batch {
         }
         self.pending_writes[last].deadline = deadline;
         true
+    }
+
+    /// The term in which a group's current command runs.
+    pub(crate) fn held_term(&self) -> Option<Term> {
+        Some(self.held[self.holding?].0.term)
     }
 
     /// Passes the output of commands in `linear` groups to the groups' drivers.

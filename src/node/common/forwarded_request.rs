@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::common::held_output::LeaderForward;
+use crate::common::leader_session::LeaderForward;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::blocked_queue::UnblockReason;

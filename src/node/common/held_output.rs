@@ -21,12 +21,12 @@ use kvorum_raft::log::{LogIndex, Term};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;
 
+use super::DeferredRequest;
 use super::batch::ReplyTo;
 use super::keyspace_events::Invalidation;
 use super::publish_batch::PendingMessage;
 use super::reply_queue::ReplyBytes;
 use super::run_replies::RunPart;
-use super::{DeferredRequest, OwnedRequest};
 
 /// The batches that wait for a group's driver, and its monotonic clock.
 #[derive(Debug)]
@@ -101,6 +101,11 @@ impl CommandGate {
     /// The term, if the gate is open.
     pub(crate) fn term(&self) -> Option<Term> {
         Some(Term(self.term.load(Ordering::SeqCst))).filter(|term| term.0 > 0)
+    }
+
+    /// The index of the last entry that this replica has sealed as leader.
+    pub(crate) fn sealed_index(&self) -> LogIndex {
+        LogIndex(self.open_index.load(Ordering::SeqCst).saturating_sub(1))
     }
 
     pub(crate) fn enter(self: &Arc<Self>) -> Option<GatePermit> {
@@ -206,6 +211,13 @@ impl WaitingQueue {
         std::mem::take(&mut requests)
     }
 
+    /// Lets all requests wait until `deadline` at least.
+    pub(crate) fn extend_deadlines(&self, deadline: MonotonicMs) {
+        for request in self.requests.lock().iter_mut() {
+            request.routing_deadline = request.routing_deadline.max(deadline);
+        }
+    }
+
     /// Returns requests that must wait longer to the front.
     pub(crate) fn put_back(&self, mut earlier: VecDeque<DeferredRequest>) {
         let mut requests = self.requests.lock();
@@ -213,12 +225,4 @@ impl WaitingQueue {
         earlier.append(&mut requests);
         *requests = earlier;
     }
-}
-
-/// What a node remembers of a request that it has forwarded to a group's leader.
-#[derive(Debug)]
-pub(crate) struct LeaderForward {
-    pub(crate) queue: Arc<WaitingQueue>,
-    /// A read, which may run again at the next leader. A write is never sent twice.
-    pub(crate) read: Option<Arc<OwnedRequest>>,
 }

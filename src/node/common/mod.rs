@@ -13,9 +13,11 @@ pub(super) mod held_output;
 pub(super) mod hit_stats;
 pub(crate) mod idle_gate;
 pub(super) mod keyspace_events;
+pub(crate) mod leader_session;
 pub mod options;
 pub mod publish_batch;
 mod push_queue;
+pub mod receipt;
 pub mod reply_queue;
 pub(super) mod run_replies;
 pub(super) mod scatter_gather;
@@ -60,6 +62,8 @@ pub struct Request<'a> {
     pub readonly: bool,
     /// Whether its reads count as accesses (CLIENT NO-TOUCH).
     pub touches: bool,
+    /// Set if a peer has forwarded it in a session with this leader.
+    pub session_tag: Option<&'a receipt::SessionTag>,
 }
 
 /// A request and the vnode by which it is routed. Its spec says how it runs: by a handler, as a
@@ -100,6 +104,7 @@ pub(super) struct OwnedRequest {
     quorum_override: QuorumOverride,
     readonly: bool,
     touches: bool,
+    pub(super) session_tag: Option<Box<receipt::SessionTag>>,
 }
 
 impl OwnedRequest {
@@ -112,6 +117,7 @@ impl OwnedRequest {
             quorum_override: request.quorum_override,
             readonly: request.readonly,
             touches: request.touches,
+            session_tag: request.session_tag.copied().map(Box::new),
         }
     }
 
@@ -127,6 +133,7 @@ impl OwnedRequest {
             quorum_override: self.quorum_override,
             readonly: self.readonly,
             touches: self.touches,
+            session_tag: self.session_tag.as_deref(),
         })
     }
 }

@@ -19,6 +19,11 @@ impl SlabKey {
         SlabKey(number)
     }
 
+    /// The same for the id of a forwarded request, which may have a flag.
+    pub(crate) const fn of_forward(id: u64) -> SlabKey {
+        SlabKey(id & !super::receipt::SESSION_REQUEST)
+    }
+
     const fn index(self) -> usize {
         (self.0 & 0xFFFF_FFFF) as usize
     }
@@ -80,12 +85,13 @@ impl<T> Slab<T> {
 
     /// The keys of the entries that match `predicate`.
     pub(crate) fn keys_where(&self, mut predicate: impl FnMut(&T) -> bool) -> Vec<SlabKey> {
-        let live = self.slots.iter().enumerate().filter_map(|(index, (generation, value))| {
-            value.as_ref().map(|value| (index, *generation, value))
-        });
-        live.filter(|(_, _, value)| predicate(value))
-            .map(|(index, generation, _)| SlabKey(u64::from(generation) << 32 | index as u64))
-            .collect()
+        self.iter().filter(|(_, value)| predicate(value)).map(|(key, _)| key).collect()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SlabKey, &T)> {
+        (0..).zip(&self.slots).filter_map(|(index, (generation, value))| {
+            Some((SlabKey(u64::from(*generation) << 32 | index), value.as_ref()?))
+        })
     }
 }
 

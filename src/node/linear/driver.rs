@@ -26,6 +26,7 @@ use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_linear::held::Ticket;
 use kvorum_linear::lane::{Keep, StoredEntries};
 use kvorum_linear::message::{GroupRpc, Message};
+use kvorum_linear::replica::leader_progress::LeaderProgress;
 use kvorum_linear::replica::{
     Effect, Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState,
 };
@@ -43,6 +44,7 @@ use kvorum_value::record::LARGE_RECORD_SIZE;
 use super::catch_up::{CopyOffer, LaneCopies, read_stored};
 use super::copy_message::CopyMessage;
 use super::link::{GroupChannel, GroupLinks, PartWriter, Urgency};
+use super::receipts::ReceiptMailbox;
 use super::store::{GroupLane, GroupStore, StoreLoader};
 use super::stored::PlacedSeal;
 use super::view::GroupView;
@@ -96,13 +98,15 @@ pub(super) struct DriverHandle {
     pub(super) loader: StoreLoader,
     events: Mutex<Vec<GroupEvent>>,
     pub(super) view: Mutex<GroupView>,
+    pub(super) receipts: ReceiptMailbox,
     pub(super) is_stopped: AtomicBool,
 }
 
 impl DriverHandle {
     pub(super) fn new(loader: StoreLoader) -> DriverHandle {
         let view = Mutex::new(GroupView::new(loader.group.spec.clone()));
-        DriverHandle { loader, events: Mutex::default(), view, is_stopped: AtomicBool::new(false) }
+        let (events, receipts, is_stopped) = Default::default();
+        DriverHandle { loader, events, view, receipts, is_stopped }
     }
 
     pub(super) fn post(&self, event: GroupEvent) {
@@ -626,6 +630,11 @@ impl GroupDriver {
             store.log.set_stable_position(self.replica.stable_position());
         }
         self.copies.retain(|to| self.replica.is_retaining_for(to));
+        if let Some(LeaderProgress { term, commit }) = LeaderProgress::of(&self.replica) {
+            // In this order, so that no session of a new history gets an index of the old one.
+            self.handle.loader.group.known_commit.store(commit.0, Ordering::Release);
+            self.handle.loader.group.leader_term.store(term.0, Ordering::Release);
+        }
         if route != std::mem::replace(&mut self.route, route) {
             // A pipeline's later requests must not overtake those on the previous route.
             self.handle.loader.node.cluster.leader_changes.fetch_add(1, Ordering::AcqRel);

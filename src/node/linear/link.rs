@@ -3,6 +3,7 @@
 //! ```text
 //!  group v │ kind u8 │ bytes        kind 0: part of a message, whose rest follows
 //!                                        1: a message of the state machine    2: of a lane copy
+//!                                        3: about receipts
 //! ```
 //!
 //! These messages share a link with data, so a large entry may delay a heartbeat. Liveness is
@@ -35,11 +36,12 @@ const KEEP_FORWARDS_MS: u64 = 600;
 
 const PART: u8 = 0;
 
-/// The receiver of a message within a group's driver.
+/// The receiver of a message within a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GroupChannel {
     Replica = 1,
     Copy = 2,
+    Receipts = 3,
 }
 
 /// Whether a message is sent at once, or may wait a few milliseconds to share a write with others.
@@ -154,6 +156,7 @@ impl GroupLinks {
             }
             1 => GroupChannel::Replica,
             2 => GroupChannel::Copy,
+            3 => GroupChannel::Receipts,
             _ => return,
         };
         deliver(GroupId(group), channel, earlier.as_deref().unwrap_or(at.rest()));

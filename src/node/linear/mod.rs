@@ -7,6 +7,7 @@ mod copy_message;
 mod driver;
 pub mod files;
 mod link;
+mod receipts;
 mod snapshot;
 mod store;
 mod stored;
@@ -22,6 +23,7 @@ use tokio::sync::oneshot;
 
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_linear::message::Message;
+use kvorum_linear::receipts::message::ReceiptMessage;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_meta::document::TopologyDocument;
 use kvorum_ring::topology::Topology;
@@ -216,18 +218,21 @@ impl LinearService {
     /// Passes a peer's message to its group. One for an unknown group is repeated later.
     pub(super) fn on_message(&self, from: NodeId, body: &[u8]) {
         self.links.receive(from, body, |group, channel, bytes| {
-            let event = match channel {
-                GroupChannel::Replica => {
-                    Message::decode(bytes).map(|one| GroupEvent::Message(from, one))
-                }
-                GroupChannel::Copy => {
-                    CopyMessage::decode(bytes).map(|one| GroupEvent::Copy(from, one))
-                }
-            };
-            match (event, self.drivers.read().get(&group)) {
-                (Ok(event), Some(driver)) => driver.post(event),
-                (Ok(_), None) => {}
-                (Err(why), _) => debug!(%from, %why, "cannot decode a message of a linear group"),
+            let drivers = self.drivers.read();
+            let Some(driver) = drivers.get(&group) else { return };
+            let handled =
+                match channel {
+                    GroupChannel::Replica => Message::decode(bytes)
+                        .map(|one| driver.post(GroupEvent::Message(from, one))),
+                    GroupChannel::Copy => CopyMessage::decode(bytes)
+                        .map(|one| driver.post(GroupEvent::Copy(from, one))),
+                    GroupChannel::Receipts => ReceiptMessage::decode(bytes).map(|one| {
+                        let (handle, links) = (driver.clone(), self.links.clone());
+                        receipts::ReceiptChannel { handle, links }.on_message(from, one)
+                    }),
+                };
+            if let Err(why) = handled {
+                debug!(%from, %why, "cannot decode a message of a linear group");
             }
         });
     }

@@ -1,12 +1,13 @@
-//! Reads seals and entries back from a group's WAL.
+//! Reads seals, entries and receipts back from a group's WAL.
 
 use std::io::{self, ErrorKind};
 
 use bytes::BytesMut;
 
 use kvorum_linear::lane::{Keep, LanePosition, Seal, StoredEntries};
+use kvorum_linear::receipts::{ReceiptAnswer, ReceiptQuery, ReceiptScan};
 use kvorum_linear::rules::Rules;
-use kvorum_raft::log::LogIndex;
+use kvorum_raft::log::{LogId, LogIndex};
 use kvorum_storage::log::Log;
 use kvorum_storage::log::entries::EntryItem;
 use kvorum_storage::log::frame::{self, FrameKind};
@@ -90,6 +91,7 @@ pub(super) fn read_entries(
                 // Parts are copies, and would mix with those of the follower's own compaction.
                 EntryItem::Frame(FrameKind::State | FrameKind::Join, _, payload)
                     if StatePart::is_one(payload) => {}
+                EntryItem::Receipts(_) => unreachable!("they are visited as a frame"),
                 EntryItem::Frame(kind, vnode, payload) => {
                     frame::append(&mut frames, kind, vnode, |out| out.extend_from_slice(payload));
                 }
@@ -112,4 +114,34 @@ pub(super) fn read_entries(
         }
     }
     Ok((stored, last_end))
+}
+
+/// Answers a query from the entries up to `until`. `None` if the log lacks some of them.
+pub(super) fn read_receipts(
+    log: &Log,
+    query: &ReceiptQuery,
+    until: LogId,
+) -> io::Result<Option<ReceiptAnswer>> {
+    // The followers may have committed what this replica has yet to write.
+    log.write_entries(log.end_position(), false);
+    let oldest = first_seal(log)?.map_or(until.index, |seal| seal.id.index);
+    let Some((base, position)) = find_seal(log, query.after.min(until.index).max(oldest))? else {
+        return Ok(None);
+    };
+    let mut scan = ReceiptScan::new(query, base.id, until);
+    let later = log.segment_starts().into_iter().filter(|start| *start > position);
+    for start in [position].into_iter().chain(later) {
+        if scan.is_complete() {
+            break;
+        }
+        log.scan_entries(start, false, |item| {
+            let added = match item {
+                EntryItem::Receipts(receipts) => scan.on_receipts(receipts),
+                EntryItem::Seal(bytes, _) => scan.on_seal(decode_seal(bytes)?.id),
+                EntryItem::Frame(..) => Ok(()),
+            };
+            added.map(|()| !scan.is_complete()).map_err(io::Error::other)
+        })?;
+    }
+    Ok(scan.finish())
 }

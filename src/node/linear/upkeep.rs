@@ -16,6 +16,7 @@ use kvorum_runtime::time::{Instant, timeout_at};
 
 use super::driver::{DriverHandle, TICK_MS, TIMING};
 use super::link::GroupLinks;
+use super::receipts::{ReceiptChannel, SessionUpkeep};
 use super::store::StoreLoader;
 
 /// Interval between checks while the group is idle, and no key expires.
@@ -29,6 +30,8 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
     let StoreLoader { node, group, .. } = &handle.loader;
     let (mut batch, mut served_term, mut next_tick) = (node.batch(), None, links.clock.now());
     let (mut last_route, mut handed_over) = (group.route(), None);
+    let mut sessions =
+        SessionUpkeep::new(ReceiptChannel { handle: handle.clone(), links: links.clone() });
     loop {
         let is_stopped =
             handle.is_stopped.load(Ordering::Acquire) && group.route() == GroupRoute::Down;
@@ -57,6 +60,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         let is_silent =
             |peer| handed_over != Some(peer) && silence_ms(peer) >= TIMING.election_timeout_ms;
         node.forwarder.abandon_forwards(&mut batch, group, is_silent);
+        sessions.decide(&mut batch, is_stopped);
         // On failure, waiting requests are answered at their next deadline.
         let _ = node.commit_batch(&mut batch).await;
         node.dispatch_waiting(&mut batch, group).await;
@@ -65,6 +69,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         }
         if now >= next_tick {
             next_tick = now.next_tick(TICK_MS);
+            sessions.report_blocked(now);
             group.blocked.renew_promised();
             group.blocked.fire_claim_timers(batch.monotonic);
             delete_due_keys(&handle.loader, &mut batch).await;
@@ -79,6 +84,7 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         };
         let is_idle = group.is_idle.load(Ordering::Relaxed)
             && !group.queue.is_active()
+            && !sessions.is_deciding()
             && !group.as_home.has_finished()
             && !group.scheduler().is_some_and(has_work);
         let until = links.clock.now().next_tick(if is_idle { IDLE_TICK_MS } else { TICK_MS });

@@ -344,7 +344,7 @@ impl PubSub {
         origin: Option<&Arc<ReplyQueue>>,
     ) {
         if let (Some(origin), Ok(id)) = (origin, request_id.try_into()) {
-            origin.mark_served(BlockedAt::Remote(SlabKey::of(u64::from_le_bytes(id))));
+            origin.mark_served(BlockedAt::Remote(SlabKey::of_forward(u64::from_le_bytes(id))));
         }
         self.invalidate_key(batch, key, origin);
     }

@@ -17,7 +17,8 @@ use crate::cluster::Cluster;
 use crate::common::batch::{Batch, REPLY_TOO_LONG, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::forwarded_request::{ForwardedRequest, RemoteBlock};
-use crate::common::held_output::LeaderForward;
+use crate::common::leader_session::LeaderForward;
+use crate::common::receipt::{SESSION_REQUEST, SessionTag};
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::script_cache::PeerLookup;
 use crate::common::{DONE, Progress, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -32,6 +33,7 @@ use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_command::table::lookup_internal;
 use kvorum_coordinator::admission::AdmissionError;
 use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_linear::receipts::SessionId;
 use kvorum_metrics::counters::Metrics;
 use kvorum_peer::message::{ForwardMode, ForwardOptions, FwdStatus, Message};
 use kvorum_resp::reply::{Protocol, Reply};
@@ -68,6 +70,8 @@ pub(crate) struct IncomingForward<'a> {
     pub(crate) options: ForwardOptions,
     /// The time that the sender had left for routing it.
     pub(crate) deadline_ms: u32,
+    /// Its session, if it has one, and whether it wants a receipt.
+    pub(crate) session: Option<(SessionId, bool)>,
     /// The request in RESP.
     pub(crate) request: &'a [u8],
 }
@@ -93,7 +97,7 @@ enum Failover {
     None,
     /// A read may run on another replica of this vnode.
     Replica(VnodeId),
-    /// A read may run on the next leader of its group.
+    /// It may run on the next leader of its group.
     Leader(LeaderForward),
 }
 
@@ -162,6 +166,7 @@ pub(super) fn request_of<'a>(
         quorum_override: QuorumOverride { r: options.r, w: options.w },
         readonly: options.is_readonly,
         touches: !options.is_no_touch,
+        session_tag: None,
     }
 }
 
@@ -280,6 +285,8 @@ impl Forwarder {
             Failover::Leader(forward) => (None, Some(forward)),
         };
         let can_hedge = retry.as_ref().is_some_and(|retry| retry.can_hedge());
+        let place = leader.as_ref().and_then(|leader| leader.in_session.as_ref());
+        let session = place.map(|place| (place.session.id.0, place.wants_receipt));
         let id = {
             let mut forwards = self.inflight.forwards.lock();
             if writes && self.inflight.is_leaving.load(Ordering::Relaxed) {
@@ -311,11 +318,14 @@ impl Forwarder {
             batch.forwards.started.push(id);
         }
         let is_no_touch = !request.touches && self.local.pubsub.is_peer_active(peer);
-        let message = Message::Fwd {
-            id: id.number(),
-            options: ForwardOptions { is_no_touch, ..options_of(request, mode) },
-            deadline_ms,
-            request: &batch.records.bytes,
+        let options = ForwardOptions { is_no_touch, ..options_of(request, mode) };
+        let (id, request) = (id.number(), &batch.records.bytes[..]);
+        let message = match session {
+            None => Message::Fwd { id, options, deadline_ms, request },
+            Some((session, wants_receipt)) => {
+                let id = id | SESSION_REQUEST;
+                Message::SessionFwd { id, options, deadline_ms, session, wants_receipt, request }
+            }
         };
         batch.outgoing.to(peer).send(&message);
         batch.records.free_if_large();
@@ -372,13 +382,20 @@ impl Executor {
         reply: &mut Reply,
         run_admin: AdminHandler<'_>,
     ) {
-        let IncomingForward { peer, id, options, deadline_ms, request } = *forward;
+        let IncomingForward { peer, id, options, deadline_ms, session, request } = *forward;
         self.metrics.forwarded_here.bump();
         reply.bytes.clear();
         reply.protocol = protocol_of(options);
         batch.events.forwarded = Some((peer, id));
         let deadline = self.local.deadline_after_hop(batch, deadline_ms);
         let outcome = with_decoded(scanner, request, options, reply, |request, out| {
+            let tag = session.map(|(session, wants_receipt)| SessionTag {
+                session,
+                id,
+                wants_receipt,
+                can_block: request.can_block(),
+            });
+            let request = &Request { session_tag: tag.as_ref(), ..*request };
             batch.with_routing_deadline(deadline, |batch| {
                 self.dispatch_forward(batch, permits, forward, request, out, run_admin)
             })
@@ -445,7 +462,8 @@ impl Executor {
                 return reply_error(out, "ERR a peer forwarded a command that cannot be forwarded");
             }
         };
-        let Some(vnode) = vnode else {
+        // In a session, its keyspace was dropped on the way.
+        let Some(vnode) = vnode.filter(|_| forward.session.is_none()) else {
             return reply_error(out, AdmissionError::CoordinatorChanging.to_string());
         };
         let origin = RequestOrigin::Peer(forward.peer, forward.id);

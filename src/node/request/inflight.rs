@@ -13,7 +13,8 @@ use crate::common::batch::{
     AckWaiter, Batch, PendingWrite, REPLY_TOO_LONG, REUSED_SIZE_MAX, ReplyTo,
 };
 use crate::common::forwarded_request::ForwardedRequest;
-use crate::common::held_output::LeaderForward;
+use crate::common::leader_session::LeaderForward;
+use crate::common::receipt::SESSION_REQUEST;
 use crate::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
 use crate::common::slab::{Slab, SlabKey};
 use crate::replication::ack_waiters::{AckOutcomes, AckTarget};
@@ -117,18 +118,20 @@ impl Inflight {
         }
     }
 
-    /// Fails the selected forwarded requests, which will get no reply.
+    /// Fails the selected forwarded requests, which will get no reply. Those of a session are
+    /// decided with it instead.
     pub(super) fn fail_forwards(
         &self,
         batch: &mut Batch,
         which: impl Fn(MonotonicMs, &ForwardedRequest) -> bool,
     ) {
         let now = batch.monotonic;
-        for forward in self.take_forwards(|forward| which(now, forward)) {
-            if let Some(LeaderForward { queue, read: Some(request) }) = forward.leader {
+        for forward in self.take_forwards(|forward| which(now, forward) && !forward.end_session()) {
+            if let Some(LeaderForward { queue, request: Some(request), .. }) = forward.leader {
                 let (reply_to, routing_deadline) = (forward.reply_to, forward.routing_deadline);
                 queue.push(DeferredRequest { request, reply_to, routing_deadline });
             } else if forward.writes {
+                self.metrics.linear_writes_uncertain.add(forward.leader.is_some().into());
                 self.metrics.uncertain.bump();
                 batch.complete(
                     forward.reply_to,
@@ -150,16 +153,18 @@ impl Inflight {
         batch: &mut Batch,
         peer: MemberIndex,
         id: u64,
-        status: FwdStatus,
+        (status, reply): (FwdStatus, &[u8]),
     ) -> Option<ReplyTo> {
-        if status == FwdStatus::Unserved {
-            self.on_forward_unserved(batch, SlabKey::of(id));
+        if status == FwdStatus::Unserved && id & SESSION_REQUEST == 0 {
+            self.on_forward_unserved(batch, SlabKey::of_forward(id));
             return None;
         }
         let forward = {
-            let (mut forwards, key) = (self.forwards.lock(), SlabKey::of(id));
-            let race = forwards.find(key).and_then(|forward| forward.race());
-            if race.is_some_and(|race| !race.on_reply(peer, status == FwdStatus::Ok)) {
+            let (mut forwards, key) = (self.forwards.lock(), SlabKey::of_forward(id));
+            let forward = forwards.find(key)?;
+            if forward.hold_failure(status, reply)
+                || forward.race().is_some_and(|race| !race.on_reply(peer, status == FwdStatus::Ok))
+            {
                 return None;
             }
             forwards.remove(key)?
@@ -178,7 +183,7 @@ impl Inflight {
     /// Ends the requests whose early replies hold now that the batch is committed.
     fn use_early_replies(&self, batch: &mut Batch) {
         for (peer, id, reply) in std::mem::take(&mut batch.early_replies) {
-            if let Some(reply_to) = self.take_answered(batch, peer, id, FwdStatus::Ok) {
+            if let Some(reply_to) = self.take_answered(batch, peer, id, (FwdStatus::Ok, &reply)) {
                 self.metrics.early_replies.bump();
                 batch.complete(reply_to, FwdStatus::Ok, reply);
             }
@@ -189,7 +194,7 @@ impl Inflight {
     pub(crate) fn is_part(&self, number: &[u8]) -> bool {
         let Ok(id) = number.try_into().map(u64::from_le_bytes) else { return false };
         let is_part = |it: &mut ForwardedRequest| matches!(it.reply_to, ReplyTo::Part { .. });
-        self.forwards.lock().find(SlabKey::of(id)).is_some_and(is_part)
+        self.forwards.lock().find(SlabKey::of_forward(id)).is_some_and(is_part)
     }
 
     /// The local client whose forwarded request has the id encoded in `number`, if any.
@@ -202,7 +207,7 @@ impl Inflight {
         let answered = batch.events.answered.iter().find(|(other, _)| *other == id);
         answered.map(|(_, client)| client.clone()).or_else(|| {
             let mut forwards = self.forwards.lock();
-            forwards.find(SlabKey::of(id)).and_then(|forward| forward.reply_to.caller())
+            forwards.find(SlabKey::of_forward(id)).and_then(|forward| forward.reply_to.caller())
         })
     }
 
@@ -380,14 +385,15 @@ impl Executor {
         reply: &[u8],
     ) {
         if reply == REPLY_TOO_LONG {
-            self.router.split_long_read(batch, SlabKey::of(id));
+            self.router.split_long_read(batch, SlabKey::of_forward(id));
         }
         let messages = std::mem::take(&mut batch.forwarded_messages);
-        if let Some(reply_to) = self.inflight.take_answered(batch, peer, id, status) {
+        if let Some(reply_to) = self.inflight.take_answered(batch, peer, id, (status, reply)) {
             let reply_to = self.local.with_messages(messages, reply_to);
             batch.complete(reply_to, status, ReplyBytes::from_slice(reply));
-        } else if !messages.is_empty() {
-            // The transaction has succeeded, although its client does not learn that.
+        } else if !messages.is_empty() && id & SESSION_REQUEST == 0 {
+            // The transaction has succeeded, although its client does not learn that. In a session,
+            // its receipt has brought the messages.
             batch.committed_messages.push((messages, None));
         }
     }
@@ -423,9 +429,9 @@ impl Executor {
         let kept = batch.to(peer);
         for message in MessageBatch::from_frames(frames, 0) {
             match message {
-                Message::Fwd { .. } | Message::FwdReply { status: FwdStatus::Unserved, .. } => {
-                    kept.send(&message)
-                }
+                Message::Fwd { .. }
+                | Message::SessionFwd { .. }
+                | Message::FwdReply { status: FwdStatus::Unserved, .. } => kept.send(&message),
                 Message::FwdReply { id, .. } => kept.send(&Message::FwdReply {
                     id,
                     status: FwdStatus::Uncertain,

@@ -157,6 +157,7 @@ impl LocalExecutor {
         let records_misses = batch.events.classes.contains(EventClass::Miss) && is_read_only;
         let counted = CountingViews::new(&snapshot, HitStats::default(), records_misses);
         let mut call = Invocation::new(spec, args, now, random);
+        let mark = out.bytes.len();
         call.run(&counted, out);
         let changes = &mut call.mutations;
         if snapshot.is_incomplete() {
@@ -189,7 +190,9 @@ impl LocalExecutor {
             let _one = self.lock_exclusive_if_multi(&vnodes);
             store.txn_prewritten(&vnodes, now, prewritten, |txn| {
                 self.require_unlocked(|| wanted_slots(request)).ok()?;
-                write.install_built(txn, &snapshot, built, changes)
+                let before = write.install_built(txn, &snapshot, built, changes)?;
+                request.session_tag.inspect(|tag| tag.commit(txn, &out.bytes[mark..], &[]));
+                Some(before)
             })
         };
         if before.is_none() {

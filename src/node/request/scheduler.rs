@@ -16,6 +16,7 @@ use crate::common::{ColdKeys, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::replication::Replication;
 use kvorum_coordinator::data_limits::PeerQuota;
+use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::Mutex;
 use kvorum_storage::store::eviction::Victim;
@@ -129,8 +130,14 @@ impl Scheduler {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> Result<RequestOutcome, ColdKeys> {
-        if !self.local.role.is_group() {
+        let Some(group) = &self.local.scope else {
             return self.coordinator.coordinate_once(batch, task, out, reply_to);
+        };
+        // It may have waited since it arrived.
+        let tag = task.request.session_tag;
+        let permit = tag.and_then(|tag| group.served.lock().enter(tag.session, batch.held_term()?));
+        if tag.is_some() && permit.is_none() {
+            return Ok(RequestOutcome::Replied(FwdStatus::Unserved));
         }
         if let Err(rejection) = self.admit_in_group(task, batch.now)
             && !rejection.spares(task.request, &self.engine)

@@ -272,6 +272,27 @@ impl LocalExecutor {
         Ok(())
     }
 
+    /// The same as a transaction, so that its frames and its receipt are logged together.
+    pub(super) fn write_with_receipt(
+        &self,
+        batch: &mut Batch,
+        VnodeRequest { request, vnode }: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        batch.records.clear();
+        let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
+        let Some(mut txn) = self.engine.store.txn_unless_busy(&[vnode], batch.now) else {
+            return locked_out();
+        };
+        self.require_unlocked(|| wanted_slots(request))?;
+        let (keys, mark) = (&mut txn.write_vnode(vnode).expect("it is locked"), out.bytes.len());
+        write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)?;
+        request.session_tag.inspect(|tag| tag.commit(&mut txn, &out.bytes[mark..], &[]));
+        drop(txn);
+        self.signal_changes(batch);
+        Ok(())
+    }
+
     /// Wakes the clients that are blocked on keys which the last request has changed.
     #[inline]
     pub(super) fn signal_changes(&self, batch: &mut Batch) {

@@ -86,6 +86,17 @@ impl OwnedTestMessage {
             }
             kind::BARRIER_PASSED => Message::BarrierPassed { id, is_cut_off: a & 1 == 1 },
             kind::EARLY_REPLY => Message::EarlyReply { id, reply: bytes },
+            kind::OPEN_SESSION => {
+                Message::OpenSession { group: id, session: wide as u64, term: a.into() }
+            }
+            kind::SESSION_FWD => Message::SessionFwd {
+                id,
+                options: ForwardOptions::decode([a, b, c]),
+                deadline_ms: vnode.0.into(),
+                session: wide as u64,
+                wants_receipt: a & 1 == 1,
+                request: bytes,
+            },
             kind::ACK_REQUEST => Message::AckRequest,
             kind::TXNS_OMITTED => Message::TxnsOmitted,
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,

@@ -218,6 +218,7 @@ impl LocalRequester {
                         quorum_override: QuorumOverride::default(),
                         readonly: false,
                         touches: false,
+                        session_tag: None,
                     };
                     return submit(&request, out);
                 }

@@ -139,6 +139,7 @@ impl Session {
             quorum_override: self.quorum_override,
             readonly: self.readonly,
             touches: spec.touch_override().unwrap_or(self.touches),
+            session_tag: None,
         }
     }
 

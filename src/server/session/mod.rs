@@ -273,7 +273,11 @@ pub(super) async fn run(
         debug!(client = client.id, %error, "connection broke");
     }
     drop((place, stream));
-    session.publish_remaining_messages(&server).await;
+    // A transaction that succeeds publishes its messages, although its client has gone.
+    if session.may_publish {
+        session.drain_in_flight(&server, &mut Reply::default()).await;
+        server.node.executor.publish_held(&mut session.batch, &session.replies, true);
+    }
 }
 
 /// Unregisters a client however its connection ends, including by a panic.
@@ -545,7 +549,7 @@ impl Session {
                         scanner = RequestScanner::new();
                     }
                     if self.replies.is_lost() {
-                        return self.flush_and_close(writer, &out).await;
+                        return flush_and_close(writer, &out).await;
                     }
                     if self.accepts_pushes && self.replies.is_over_limit() {
                         warn!(
@@ -700,7 +704,7 @@ impl Session {
     ) -> io::Result<()> {
         self.drain_in_flight(server, out).await;
         self.wait_for_subscribers(server).await;
-        self.flush_and_close(writer, out).await
+        flush_and_close(writer, out).await
     }
 
     /// Waits for all replies but that of a blocking command, within a timeout.
@@ -715,28 +719,20 @@ impl Session {
         .await;
     }
 
-    /// A transaction that succeeds publishes its messages, although its client has gone.
-    async fn publish_remaining_messages(&mut self, server: &Server) {
-        if self.may_publish {
-            self.drain_in_flight(server, &mut Reply::default()).await;
-            server.node.executor.publish_held(&mut self.batch, &self.replies, true);
-        }
-    }
-
     /// Waits until the messages that the ready replies report are at their subscribers' nodes.
     async fn wait_for_subscribers(&self, server: &Server) {
         if let Some(barriers) = self.replies.take_barriers() {
             server.node.pubsub.wait_until_received(barriers).await;
         }
     }
+}
 
-    /// Writes the remaining replies and closes the connection.
-    async fn flush_and_close(&self, writer: &mut StreamWriter, out: &Reply) -> io::Result<()> {
-        match timeout(DRAIN_TIMEOUT, writer.write_all(&out.bytes)).await {
-            Ok(written) => written?,
-            // The client is not reading.
-            Err(_) => return Ok(()),
-        }
-        writer.shutdown().await
+/// Writes the remaining replies and closes the connection.
+async fn flush_and_close(writer: &mut StreamWriter, out: &Reply) -> io::Result<()> {
+    match timeout(DRAIN_TIMEOUT, writer.write_all(&out.bytes)).await {
+        Ok(written) => written?,
+        // The client is not reading.
+        Err(_) => return Ok(()),
     }
+    writer.shutdown().await
 }

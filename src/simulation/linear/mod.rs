@@ -9,5 +9,6 @@ mod group;
 mod keyspaces;
 mod lost_data;
 mod members;
+mod receipts;
 #[path = "../../../tests/blackbox/linear/traffic.rs"]
 mod traffic;

@@ -61,7 +61,7 @@ fn views(cluster: &Cluster, at: usize) -> Vec<GroupView> {
 }
 
 /// The leader of each group, as a node knows them; 0 for none.
-fn leaders(cluster: &Cluster, at: usize) -> Vec<usize> {
+pub(super) fn leaders(cluster: &Cluster, at: usize) -> Vec<usize> {
     views(cluster, at).iter().map(|view| view.text("leader")[1..].parse().unwrap_or(0)).collect()
 }
 

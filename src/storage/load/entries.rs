@@ -10,6 +10,7 @@ use crate::log::Log;
 use crate::log::disk::remove_if_exists;
 use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::log::position::unpack_position;
+use crate::log::segment::RECEIPTS;
 use crate::log::segment::lane_dir;
 use crate::store::Store;
 use kvorum_base::id::VnodeId;
@@ -22,14 +23,21 @@ use super::key_file::key_file_name;
 /// Frames whose keys are prefetched together.
 const BATCH_FRAMES: usize = 16;
 
-/// Takes the first frame of an entry, if it is intact and changes one of `vnodes`.
+/// Takes the first frame of an entry, if it is intact, and changes one of `vnodes` or has receipts.
 fn take_frame<'a>(
     frames: &mut &'a [u8],
     vnodes: &Range<u16>,
 ) -> Option<(WalFrameHeader, &'a [u8])> {
     let header = WalFrameHeader::read(frames)?;
     let is_change = matches!(header.kind, FrameKind::State | FrameKind::Join | FrameKind::Gone);
-    header.payload(frames).filter(|_| is_change && vnodes.contains(&header.vnode.0))?;
+    let has_receipts = |payload: &[u8]| {
+        matches!(
+            (header.kind, header.vnode, payload),
+            (FrameKind::Mark, VnodeId(0), [RECEIPTS, ..])
+        )
+    };
+    let is_own_change = is_change && vnodes.contains(&header.vnode.0);
+    header.payload(frames).filter(|payload| is_own_change || has_receipts(payload))?;
     Some((header, frames.split_off(..header.frame_size())?))
 }
 
@@ -46,7 +54,9 @@ impl Store {
             let mut keys = SmallVec::<[(VnodeId, u64); BATCH_FRAMES]>::new();
             while batch.len() < BATCH_FRAMES && !frames.is_empty() {
                 let (header, frame) = take_frame(&mut frames, vnodes).ok_or(malformed)?;
-                let key = decode_key(&frame[HEADER_SIZE..]).ok();
+                let key = decode_key(&frame[HEADER_SIZE..])
+                    .ok()
+                    .filter(|_| header.kind != FrameKind::Mark);
                 keys.extend(key.map(|key| (header.vnode, self.seed().hash_key(key))));
                 batch.push((header, frame));
             }

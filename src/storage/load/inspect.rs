@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 use crate::log::LogLayout;
 use crate::log::frame::{FrameKind, WalFrameHeader};
 use crate::log::scan::{AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix};
-use crate::log::segment::SEAL;
+use crate::log::segment::{RECEIPTS, SEAL};
 use crate::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, is_end_mark, read_durable_mark,
     read_length_mark, read_txn_mark, segment_name, segment_number,
@@ -405,8 +405,8 @@ pub(super) fn check(kind: FrameKind, payload: &[u8]) -> Result<(), WireError> {
         FrameKind::Mark => {
             let number = read_durable_mark(payload).or_else(|| read_length_mark(payload));
             let number = number.or_else(|| read_txn_mark(payload));
-            let is_seal = payload.first() == Some(&SEAL);
-            malformed(number.is_some() || is_end_mark(payload) || is_seal, "marker")
+            let is_of_entry = matches!(payload, [SEAL | RECEIPTS, ..]);
+            malformed(number.is_some() || is_end_mark(payload) || is_of_entry, "marker")
         }
         FrameKind::Gone => malformed(payload.len() <= KEY_SIZE_MAX, "length of a key"),
         FrameKind::GcWatermark => malformed(Watermark::decode(payload).is_ok(), "GC watermark"),

@@ -110,14 +110,16 @@ impl Log {
     }
 
     /// Appends `frames` atomically: a crash leaves all of them or none. Their vnodes share one
-    /// lane, and the caller holds their locks. Returns the position of the first frame.
+    /// lane, and the caller holds their locks. A `receipt` goes into the same
+    /// [entry](super::entries). Returns the position of the first frame.
     pub(crate) fn append_txn(
         &self,
         vnodes: impl Iterator<Item = VnodeId> + Clone,
         frames: &[u8],
+        receipt: &[u8],
     ) -> LogPosition {
         let lane = vnodes.clone().next().expect("a transaction has at least one vnode");
-        let (position, end) = self.lane_of(lane).append_txn(frames);
+        let (position, end) = self.lane_of(lane).append_txn(frames, receipt);
         for vnode in vnodes {
             debug_assert_eq!(
                 self.lane(vnode),

@@ -77,6 +77,8 @@ pub(super) struct LaneBuffer {
     pub(super) copies: CopyRanges,
     /// In the log of a group, the changes since the last seal: see [`super::entries`].
     pub(super) open_entry: Option<BytesMut>,
+    /// The receipts for the next entry that has changes.
+    pub(super) receipts: Vec<u8>,
 }
 
 impl LaneBuffer {

@@ -2,7 +2,8 @@
 //! opaque here.
 //!
 //! Every change is also copied to the *open entry*, under the lock that orders the lane. So a seal
-//! takes exactly the changes that precede it, and never part of a command.
+//! takes exactly the changes that precede it, and never part of a command. A command's *receipt*,
+//! which is opaque too, is added under the same lock.
 //!
 //! Positions are packed ([`super::position`]).
 
@@ -22,17 +23,22 @@ use super::frame::{self, FrameKind};
 use super::lane::{Lane, LogFault};
 use super::position::{pack_position, unpack_position};
 use super::scan::{FrameScanner, LaneIdentity, ScanItem};
-use super::segment::SEAL;
+use super::segment::{RECEIPTS, SEAL};
 use super::{Log, corrupt_frame_error};
 
 /// Interval at which compaction checks the stable position.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// So many bytes of receipts may wait for an entry with changes.
+const IDLE_RECEIPTS_SIZE_MAX: usize = 64 << 10;
 
 /// An item of a group's log.
 #[derive(Clone, Copy, Debug)]
 pub enum EntryItem<'a> {
     /// A frame's kind, vnode and payload.
     Frame(FrameKind, VnodeId, &'a [u8]),
+    /// The receipts of an entry. Among frames, they are visited as one more.
+    Receipts(&'a [u8]),
     /// A seal's content and end.
     Seal(&'a [u8], u64),
 }
@@ -48,6 +54,37 @@ fn append_seal(buffer: &mut LaneBuffer, next_size: u32, seal: &[u8]) -> u64 {
         })
     });
     buffer.end()
+}
+
+/// Ends an open entry that has changes with one frame for all receipts.
+fn append_receipts(buffer: &mut LaneBuffer, next_size: u32) {
+    if buffer.receipts.is_empty() || open_size(buffer) == 0 {
+        return;
+    }
+    let (receipts, mut size) = (std::mem::take(&mut buffer.receipts), 0);
+    buffer.append(next_size, |out| {
+        size = frame::append(out, FrameKind::Mark, VnodeId(0), |out| {
+            out.put_u8(RECEIPTS);
+            out.put(&receipts);
+        });
+        size
+    });
+    buffer.record_change(size);
+}
+
+/// Adds the receipt of a command that has changed nothing. It may be dropped.
+pub(crate) fn add_idle_receipt(log: &Log, receipt: &[u8]) {
+    let mut buffer = log.only_lane().buffer.lock();
+    if open_size(&buffer) == 0 && buffer.receipts.len() > IDLE_RECEIPTS_SIZE_MAX {
+        buffer.receipts.clear();
+    }
+    buffer.receipts.extend_from_slice(receipt);
+}
+
+/// Receipts alone open no entry.
+fn open_size(buffer: &LaneBuffer) -> usize {
+    let changes = buffer.open_entry.as_ref().filter(|frames| !frames.is_empty());
+    changes.map_or(0, |frames| frames.len() + buffer.receipts.len())
 }
 
 /// Copies leave this fraction of a segment for seals.
@@ -80,7 +117,7 @@ impl Log {
 
     /// Bytes of the open entry.
     pub fn open_entry_size(&self) -> usize {
-        self.only_lane().buffer.lock().open_entry.as_ref().map_or(0, BytesMut::len)
+        open_size(&self.only_lane().buffer.lock())
     }
 
     /// Whether the disk takes the open entry and its seal. One that may exceed the preallocated
@@ -97,6 +134,7 @@ impl Log {
     pub fn seal_entry(&self, seal: &[u8], spare: usize) -> (BytesMut, u64) {
         let lane = self.only_lane();
         let (next_size, mut buffer) = (lane.next_size(), lane.buffer.lock());
+        append_receipts(&mut buffer, next_size);
         let open = buffer.open_entry.get_or_insert_default();
         let size = open.len();
         let mut frames = std::mem::replace(open, BytesMut::with_capacity(size.min(64 << 10)));
@@ -224,6 +262,12 @@ impl Log {
                     let end = offset + header.frame_size() as u32;
                     EntryItem::Seal(seal, pack_position(start.segment, end))
                 }
+                ScanItem::Frame {
+                    header, payload: payload @ [RECEIPTS, receipts @ ..], ..
+                } => match with_frames {
+                    true => EntryItem::Frame(header.kind, header.vnode, payload),
+                    false => EntryItem::Receipts(receipts),
+                },
                 ScanItem::Frame { .. } => continue,
             };
             if !visit(item)? {

@@ -400,7 +400,7 @@ impl Lane {
 
     /// Appends `frames` as one transaction, of which recovery keeps all or nothing. Returns the
     /// position of the first frame and the end position of the last.
-    pub(super) fn append_txn(&self, frames: &[u8]) -> (LogPosition, u64) {
+    pub(super) fn append_txn(&self, frames: &[u8], receipt: &[u8]) -> (LogPosition, u64) {
         let next_size = self.next_size();
         let mut buffer = self.buffer.lock();
         let mut head = 0;
@@ -418,6 +418,9 @@ impl Lane {
             head + frames.len()
         });
         buffer.record_change(frames.len());
+        if !receipt.is_empty() {
+            buffer.receipts.extend_from_slice(receipt);
+        }
         buffer.has_txns |= head > 0;
         (LogPosition { offset: place.offset + head as u32, ..place }, buffer.end())
     }

@@ -22,6 +22,7 @@
 //!   u8 3 · u64 0   the log was closed here; the last frame
 //!   u8 4 · u64 n   the next n bytes are one transaction: all are replayed, or none
 //!   u8 5 · bytes   a seal: the end of a Raft entry, in the log of a `linear` group
+//!   u8 6 · bytes   the receipts of an entry's forwarded writes; its last frame
 //! ```
 //!
 //! Integers are little-endian.
@@ -163,6 +164,7 @@ const LENGTH: u8 = 2;
 const END: u8 = 3;
 const TXN: u8 = 4;
 pub(crate) const SEAL: u8 = 5;
+pub(crate) const RECEIPTS: u8 = 6;
 
 /// The payload of a Mark: all earlier segments are durable, and this one below offset `durable`.
 pub(crate) fn durable_mark(durable: u64) -> [u8; MARK_SIZE] {

@@ -18,6 +18,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::log::Log;
+use crate::log::entries::add_idle_receipt;
 use crate::log::frame::{self, FrameKind, HEADER_SIZE, frames_of};
 use crate::log::position::LogPosition;
 use crate::log::prewrite::{self, PrewrittenFrame};
@@ -417,7 +418,7 @@ impl<'a> TxnGuard<'a> {
     }
 
     /// Appends the staged frames to the log, and gives the keys their final positions.
-    fn commit(&mut self) {
+    fn commit(&mut self, receipt: &[u8]) {
         let (Some(staged), Some(log)) = (&mut self.staged, self.store.log()) else { return };
         let (frames, is_prewritten) =
             (staged.frames.take(), staged.prewritten_key.get_mut().is_some());
@@ -428,7 +429,7 @@ impl<'a> TxnGuard<'a> {
         let lane = log.lane(first.vnode);
         let positions = match is_prewritten || self.vnodes().any(|vnode| log.lane(vnode) != lane) {
             true => self.append_by_lane(log, &frames),
-            false => PositionMap::all(append_atomically(log, self.vnodes(), &frames)),
+            false => PositionMap::all(log.append_txn(self.vnodes(), &frames, receipt)),
         };
         for (from, header, frame) in frames_of(&frames) {
             let locked = find_locked(&mut self.locked, header.vnode);
@@ -449,9 +450,17 @@ impl<'a> TxnGuard<'a> {
         }
     }
 
+    /// Commits it to the log of a group, with a receipt in the same [entry](crate::log::entries).
+    pub fn commit_with_receipt(&mut self, receipt: &[u8]) {
+        match self.store.log().filter(|_| self.size() == 0) {
+            Some(log) => add_idle_receipt(log, receipt),
+            None => self.commit(receipt),
+        }
+    }
+
     /// Commits frames that only repeat the state of `key`.
     pub(crate) fn commit_copy(&mut self, vnode: VnodeId, key: &[u8]) {
-        self.commit();
+        self.commit(&[]);
         let hash = self.store.seed().hash_key(key);
         let start = self.read_vnode(vnode).and_then(|keys| keys.find(hash, key)?.position());
         if let (Some(log), Some(start)) = (self.store.log(), start) {
@@ -519,7 +528,7 @@ fn append_atomically(
     vnodes: impl Iterator<Item = VnodeId> + Clone,
     frames: &[u8],
 ) -> LogPosition {
-    if frames.is_empty() { LogPosition::default() } else { log.append_txn(vnodes, frames) }
+    if frames.is_empty() { LogPosition::default() } else { log.append_txn(vnodes, frames, &[]) }
 }
 
 /// Points the block of `key` to `to` if its frame was at `from`.
@@ -591,7 +600,7 @@ impl TxnGuard<'_> {
 impl Drop for TxnGuard<'_> {
     /// Commits on every exit path, so that the log always has what memory holds.
     fn drop(&mut self) {
-        self.commit();
+        self.commit(&[]);
         for locked in &mut self.locked {
             self.store.published[locked.vnode.index()].update(locked.state(self.store));
         }

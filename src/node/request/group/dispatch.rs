@@ -6,11 +6,9 @@ use std::sync::atomic::Ordering;
 
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
-use crate::common::held_output::LeaderForward;
+use crate::common::receipt::SESSION_REQUEST;
 use crate::common::reply_queue::ReplyBytes;
-use crate::common::{
-    DeferredRequest, OwnedRequest, Progress, Request, RequestOutcome, reply_error,
-};
+use crate::common::{DeferredRequest, Progress, Request, RequestOutcome, reply_error};
 use crate::request::forward::Forwarder;
 use crate::request::inflight::error_reply;
 use crate::request::router::Router;
@@ -70,6 +68,10 @@ impl Router {
     ) -> Option<RequestOutcome> {
         let (route, scheduler) = group.state.read().clone();
         match route {
+            GroupRoute::Forward(_) | GroupRoute::Down if request.session_tag.is_some() => {
+                Some(RequestOutcome::Replied(FwdStatus::Unserved))
+            }
+            GroupRoute::Serve | GroupRoute::Down if group.is_deciding(route) => None,
             GroupRoute::Serve => scheduler?.execute_as_leader(batch, request, out, take),
             GroupRoute::Wait => None,
             GroupRoute::Down => {
@@ -78,18 +80,15 @@ impl Router {
                 Some(self.coordinator.cluster_down(out, why))
             }
             GroupRoute::Forward(leader) => {
-                // What is sent without a link would be uncertain for no reason.
                 let peer = self.cluster.routes.index(leader)?;
-                self.replication.outbox(peer).filter(|link| !link.is_closed())?;
+                let session = self.forwarder.join_session(group, (leader, peer))?;
                 let reply_to = take();
                 if reply_to.peer().is_some() && request.can_block() {
                     // The client's node owns the timeout, so it must know where the request waits.
                     batch.complete(reply_to, FwdStatus::Unserved, ReplyBytes::new());
                     return Some(RequestOutcome::PENDING);
                 }
-                let can_retry = !request.writes() && !request.can_block();
-                let read = can_retry.then(|| Arc::new(OwnedRequest::of(request)));
-                let forward = LeaderForward { queue: group.queue.clone(), read };
+                let forward = group.leader_forward(request, session.as_ref());
                 Some(self.forwarder.forward_to_leader(
                     batch,
                     request,
@@ -109,7 +108,8 @@ impl Router {
         group: &LinearGroup,
         waiting: DeferredRequest,
     ) -> Option<DeferredRequest> {
-        let is_late = waiting.routing_deadline <= batch.monotonic;
+        let is_late =
+            waiting.routing_deadline <= batch.monotonic && !group.is_deciding(group.route());
         waiting.resume(&self.local, batch, &mut |batch, request, out, take| {
             let outcome = self.dispatch_to_leader(batch, group, request, out, take);
             outcome.or_else(|| is_late.then(|| reply_error(out, NOT_SERVING)))
@@ -160,7 +160,8 @@ impl Router {
     pub(crate) fn on_forward_end(&self, batch: &mut Batch, peer: MemberIndex, id: u64, reason: u8) {
         self.local.blocked.on_forward_end(batch, peer, id, reason);
         for group in self.groups.all() {
-            let waiter = group.blocked.table.lock().forwarded.get(&(peer, id)).copied();
+            let find = |id| group.blocked.table.lock().forwarded.get(&(peer, id)).copied();
+            let waiter = find(id | SESSION_REQUEST).or_else(|| find(id));
             if let (Some(waiter), Some(ending)) = (waiter, UnblockReason::from_code(reason)) {
                 self.unblock_in_group(batch, &group, waiter, ending);
             }
@@ -206,16 +207,18 @@ impl Executor {
         }
     }
 
-    /// Drops the requests that are blocked here for clients of `peer`, whose link has closed.
-    pub(crate) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
+    /// Ends the sessions and the blocked requests of `peer`, whose link has closed.
+    pub(crate) fn drop_requests_of_peer(&self, peer: MemberIndex) {
         self.local.blocked.drop_blocked_of_peer(peer);
-        self.groups.all().iter().for_each(|group| group.blocked.drop_blocked_of_peer(peer));
+        for group in self.groups.all() {
+            group.served.lock().close_for(peer);
+            group.blocked.drop_blocked_of_peer(peer);
+        }
     }
 }
 
 impl Forwarder {
-    /// Gives up the requests at a former leader that is silent, or has not answered in time. Reads
-    /// go to the next leader if time is left; writes are uncertain.
+    /// Gives up the requests at a former leader that is silent, or has not answered in time.
     pub(crate) fn abandon_forwards(
         &self,
         batch: &mut Batch,

@@ -60,6 +60,7 @@ impl Executor {
             scope: Some(GroupScope {
                 spec: group.spec.clone(),
                 gate,
+                served: group.served.clone(),
                 txns: group.spec.shard.map(|_| {
                     let key = txn_table_key(group.spec.home(), self.cluster.routes.main_vnodes());
                     Arc::new(SharedTxnTable::new(key, group.lock_waiters.clone()))

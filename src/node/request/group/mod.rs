@@ -10,9 +10,11 @@
 //! A group has a store, a WAL and a [`Scheduler`] of its own. So every command runs as it does on a
 //! single node, and replication streams, repair and hinted handoff never meet a group's keys.
 
+mod confirmed_read;
 pub(super) mod dispatch;
 pub(super) mod gated;
-mod instant;
+mod resend_order;
+mod session;
 pub(super) mod slot_locks;
 
 use std::sync::Arc;
@@ -20,11 +22,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::common::blocked_clients::BlockedClients;
 use crate::common::held_output::{CommandGate, GroupClock, HeldInbox, WaitingQueue};
+use crate::common::leader_session::LeaderSession;
 use kvorum_base::id::VnodeId;
 use kvorum_base::limits::VNODES_MAX;
+use kvorum_linear::receipts::served::ServedSessions;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_ring::topology::groups::{GroupId, GroupSpec};
-use kvorum_runtime::lock::RwLock;
+use kvorum_runtime::lock::{Mutex, RwLock};
 
 use super::scheduler::Scheduler;
 use super::shard::HomeCache;
@@ -46,6 +50,13 @@ pub struct LinearGroup {
     pub(crate) lock_waiters: Arc<LockWaiters>,
     /// What this node knows of it as the home of requests across groups.
     pub(crate) as_home: HomeCache,
+    /// The term of the last leader that this node knew, and an index that is committed.
+    pub(crate) leader_term: AtomicU64,
+    pub(crate) known_commit: AtomicU64,
+    /// This node's session with the leader. A request holds the lock until it is in flight.
+    session: RwLock<Option<Arc<LeaderSession>>>,
+    /// The sessions of other nodes with this one.
+    pub(crate) served: Arc<Mutex<ServedSessions>>,
     /// Where requests go, and the scheduler of the loaded store, if there is one.
     state: RwLock<(GroupRoute, Option<Arc<Scheduler>>)>,
 }
@@ -63,6 +74,10 @@ impl LinearGroup {
             queue,
             blocked: Arc::new(BlockedClients::of_group(spec.id)),
             is_stalled: AtomicBool::new(false),
+            leader_term: AtomicU64::new(0),
+            known_commit: AtomicU64::new(0),
+            session: RwLock::default(),
+            served: Arc::default(),
             state: RwLock::new((GroupRoute::Wait, None)),
             spec,
         }
@@ -100,6 +115,7 @@ impl LinearGroup {
 pub(crate) struct GroupScope {
     pub(crate) spec: GroupSpec,
     pub(crate) gate: Arc<CommandGate>,
+    pub(in crate::request) served: Arc<Mutex<ServedSessions>>,
     /// Set if the group is a shard.
     txns: Option<Arc<SharedTxnTable>>,
 }

@@ -85,7 +85,7 @@ impl Executor {
 impl ShardClient {
     pub(super) fn new(node: Arc<Executor>, of: Option<&Request<'_>>) -> ShardClient {
         let options = match of {
-            Some(request) => Request { args: &[], slot: None, ..*request },
+            Some(request) => Request { args: &[], slot: None, session_tag: None, ..*request },
             None => request_of(&specs::PART, &[], ForwardOptions::default()),
         };
         ShardClient { batch: node.batch(), node, options, caller: None, barriers: Vec::new() }

@@ -123,6 +123,7 @@ impl Router {
             quorum_override: QuorumOverride::default(),
             readonly: false,
             touches: true,
+            session_tag: None,
         };
         let mut out = Reply::new(Protocol::Resp2);
         let outcome = self.execute(batch, &request, &mut out, &mut || {

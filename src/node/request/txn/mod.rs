@@ -449,6 +449,7 @@ impl LocalTxn<'_> {
                 is_in_script: false,
                 read_commit: has_fault.then(|| batch.commit.clone().into()),
             };
+            let mark = out.bytes.len();
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
                 TxnBody::Script { source, parts } => running.eval_source(what, source, parts, out),
@@ -456,6 +457,9 @@ impl LocalTxn<'_> {
             }
             if unlikely!(running.txn.vnodes().count() > vnodes.len()) {
                 undeclared.extend(running.txn.vnodes().skip(vnodes.len()));
+            }
+            if let Some(tag) = request.session_tag {
+                tag.commit(running.txn, &out.bytes[mark..], running.publishes);
             }
             may_be_long = running.may_be_long;
             read_commit = running.read_commit.take().filter(|_| !running.has_written());
@@ -953,6 +957,7 @@ mod tests {
                 quorum_override: Default::default(),
                 readonly: false,
                 touches: true,
+                session_tag: None,
             };
             assert_eq!(is_read_only_txn(&request), is_read_only, "{words}");
         }

@@ -52,7 +52,9 @@ impl LocalExecutor {
         if messages.is_empty() {
             return reply_to;
         }
-        let by_peer = reply_to.peer().is_some_and(|peer| self.pubsub.is_peer_active(peer));
+        // The origin of a session may publish them from their receipt, so no other node must.
+        let by_peer = reply_to.is_in_session()
+            || reply_to.peer().is_some_and(|peer| self.pubsub.is_peer_active(peer));
         ReplyTo::Publishing { messages, by_peer, reply_to: Box::new(reply_to) }
     }
 

@@ -88,7 +88,7 @@ fn last_transactions_are_read_whole_across_segments() {
                 frame::append(&mut frames, kind, VnodeId(0), |out| out.extend_from_slice(record));
             }
             append(&log, 0, b"no transaction");
-            log.append_txn([VnodeId(0)].into_iter(), &frames);
+            log.append_txn([VnodeId(0)].into_iter(), &frames, &[]);
         }
         log.sync().unwrap();
     };

@@ -1,0 +1,241 @@
+//! A write through a node that stays up runs once and gets its reply, although its leader fails.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::simulation::shards::{self, ask, leaders, sharded, show};
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+
+use super::group::{
+    ALL, WITHIN, await_health, await_leader, connect, options, others, run, start, write,
+};
+
+/// One round of a producer, and the start of each reply. `@` is its tag and `#` the round.
+const ROUND: [(&str, &str); 14] = [
+    ("INCR @count", ":#"),
+    ("SETNX @lock a", ":1"),
+    ("SETNX @lock b", ":0"),
+    ("GETDEL @lock", "a"),
+    ("MULTI", "+OK"),
+    ("INCR @txns", "+QUEUED"),
+    ("RPUSH @jobs #", "+QUEUED"),
+    ("PUBLISH @news #", "+QUEUED"),
+    ("EXEC", "[:# "),
+    ("GET @txns", "#"),
+    ("XADD @log #-0 f v", "#-0"),
+    ("RENAMENX @count @moved", ":1"),
+    ("RENAMENX @moved @count", ":1"),
+    ("EVAL return(redis.call('INCR',KEYS[1])) 1 @scripts", ":#"),
+];
+
+fn pause(ms: u64) {
+    thread::sleep(Duration::from_millis(ms));
+}
+
+fn send(client: &mut Client, words: &str) {
+    client.send(&Vec::from_iter(words.split(' '))).unwrap();
+}
+
+fn receive(client: &mut Client) -> String {
+    show(&client.receive().unwrap())
+}
+
+/// The writes that `node` has recovered, resent and left uncertain.
+fn counts(cluster: &Cluster, node: usize) -> [u64; 3] {
+    ["recovered", "resent", "uncertain"].map(|name| {
+        cluster.client(node).info("all", &format!("linear_writes_{name}")).unwrap().parse().unwrap()
+    })
+}
+
+/// Runs rounds in which every reply is known beforehand.
+fn run_rounds(clients: [Client; 4], tag: &str, is_done: &AtomicBool) {
+    let [mut producer, mut popper, mut consumer, mut subscriber] = clients;
+    ask(&mut producer, &format!("XGROUP CREATE {tag}log g 0 MKSTREAM"));
+    ask(&mut subscriber, &format!("SUBSCRIBE {tag}news"));
+    for round in (1..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+        let fill = |text: &str| text.replace('@', tag).replace('#', &round.to_string());
+        send(&mut popper, &fill("BLPOP @jobs 0"));
+        send(&mut consumer, &fill("XREADGROUP GROUP g c BLOCK 0 NOACK STREAMS @log >"));
+        pause(fastrand::u64(..80));
+        ROUND.iter().for_each(|(words, _)| send(&mut producer, &fill(words)));
+        for (words, expected) in ROUND {
+            let reply = receive(&mut producer);
+            assert!(reply.starts_with(&fill(expected)), "{}: {reply}", fill(words));
+        }
+        assert_eq!(receive(&mut popper), fill("[@jobs #]"));
+        assert_eq!(receive(&mut consumer), fill("[[@log [[#-0 [f v]]]]]"));
+        assert_eq!(receive(&mut subscriber), fill("[message @news #]"));
+    }
+}
+
+fn await_all_healthy(cluster: &Cluster) {
+    cluster.await_settled();
+    pause(1_500);
+}
+
+/// Puts a leader through one of six faults.
+fn fail(cluster: &mut Cluster, fault: usize, leader: usize, origin: usize) {
+    let rest = Vec::from_iter((1..=cluster.member_addresses().len()).filter(|&it| it != leader));
+    // Replies are lost although their writes commit.
+    if fault == 0 || fault > 1 && fastrand::bool() {
+        cluster.stall(&[leader], &[origin]);
+        pause(fastrand::u64(30..100));
+    }
+    match fault {
+        0 => cluster.kill(leader),
+        1 => cluster.freeze(leader),
+        2 => cluster.partition(&[leader], &rest),
+        3 => [(&[leader][..], &rest[..]), (&rest, &[leader])]
+            .iter()
+            .for_each(|it| cluster.stall(it.0, it.1)),
+        4 => cluster.partition(&[leader], &[origin]),
+        _ => send(&mut cluster.client(leader), "KV.LINEAR TRANSFER"),
+    }
+    pause(if fault < 4 { 2_500 } else { 50 });
+    cluster.heal();
+    match fault {
+        0 => cluster.restart(leader),
+        1 => cluster.resume(leader),
+        _ => {}
+    }
+}
+
+fn assert_exact_through_faults(mut cluster: Cluster, origin: usize) {
+    let is_done = &AtomicBool::new(false);
+    await_all_healthy(&cluster);
+    thread::scope(|scope| {
+        for tag in ["{a}", "{b}", "{c}", "{d}"] {
+            let clients = [(); 4].map(|()| connect(&cluster, origin));
+            scope.spawn(move || run_rounds(clients, tag, is_done));
+        }
+        for fault in 0..6 {
+            let leader = until("another node leads", WITHIN, || {
+                let other =
+                    leaders(&cluster, origin).into_iter().find(|it| ![0, origin].contains(it));
+                other.ok_or_else(|| ask(&mut cluster.client(origin), "KV.LINEAR TRANSFER"))
+            });
+            pause(300);
+            fail(&mut cluster, fault, leader, origin);
+            await_all_healthy(&cluster);
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    let [recovered, resent, uncertain] = counts(&cluster, origin);
+    assert!(recovered > 0 && resent > 0 && uncertain == 0, "{recovered} {resent} {uncertain}");
+}
+
+#[test]
+fn clients_of_a_replica_notice_no_fault_of_the_leader() {
+    simulate(|| assert_exact_through_faults(start(options(3, "")).0, 3));
+}
+
+#[test]
+fn clients_of_a_member_without_a_replica_notice_no_fault_of_the_leader() {
+    simulate(|| {
+        let options = Options::new(4, 3, 2, 2).together().args("--level linear --vnodes 8");
+        let cluster = shards::start(options);
+        let view = cluster.client(1).info("linear", "linear_group0").unwrap();
+        let origin = (1..=4).find(|node| !view.contains(&format!("n{node}"))).unwrap();
+        assert_exact_through_faults(cluster, origin);
+    });
+}
+
+#[test]
+fn clients_of_shards_notice_no_fault_of_a_leader() {
+    simulate(|| assert_exact_through_faults(shards::start(sharded(3)), 3));
+}
+
+/// The first copy of a write arrives after the second has run, at a node that follows or leads again.
+#[test]
+fn delayed_write_is_neither_run_nor_passed_on() {
+    simulate(|| {
+        for leads_again in [false, true] {
+            let (cluster, leader) = start(options(3, ""));
+            let [origin, third] = others(leader);
+            let mut client = connect(&cluster, origin);
+            assert_eq!(ask(&mut client, "INCR key"), ":1");
+            let transfer =
+                |from| ["INCR other", "KV.LINEAR TRANSFER"].map(|it| run(&cluster, from, it));
+            cluster.stall(&[origin], &[leader]);
+            send(&mut client, "INCR key");
+            transfer(leader);
+            assert_eq!(receive(&mut client), ":2");
+            if leads_again {
+                cluster.stall(&[origin], &[third]);
+                transfer(third);
+                run(&cluster, leader, "INCR other");
+            }
+            cluster.heal();
+            pause(1_000);
+            assert_eq!(ask(&mut client, "GET key"), "2");
+            assert_eq!(counts(&cluster, origin), [0, 1, 0]);
+        }
+    });
+}
+
+/// With slow disks, the last writes are in the leader's open entry when their origin asks.
+#[test]
+fn leader_commits_its_log_before_it_answers_for_a_broken_link() {
+    simulate(|| {
+        let (cluster, leader) = start(options(3, "--request-timeout-ms 10000"));
+        let mut client = connect(&cluster, others(leader)[0]);
+        assert_eq!(ask(&mut client, "INCR key"), ":1");
+        ALL.iter().for_each(|&node| cluster.set_sync_delay_ms(node, 450));
+        for _ in 2..=5 {
+            send(&mut client, "INCR key");
+            pause(10);
+        }
+        cluster.partition(&[leader], &others(leader)[..1]);
+        cluster.heal();
+        (2..=5).for_each(|count| assert_eq!(receive(&mut client), format!(":{count}")));
+        assert_eq!(ask(&mut client, "GET key"), "5");
+    });
+}
+
+#[test]
+fn pop_keeps_waiting_although_the_log_of_its_time_is_compacted() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let [origin, third] = others(leader);
+        let mut client = connect(&cluster, origin);
+        send(&mut client, "BLPOP jobs 0");
+        write(&cluster, leader, 2, 1);
+        await_health(&cluster, &ALL);
+        for node in ALL {
+            let oldest = || cluster.segments(node, "linear")[0].clone();
+            let (before, _) = (oldest(), run(&cluster, node, "BGREWRITEAOF"));
+            until("it is compacted", WITHIN, || (oldest() != before).then_some(()).ok_or(oldest()));
+        }
+        pause(1_000);
+        cluster.kill(leader);
+        await_leader(&cluster, &[origin, third]);
+        run(&cluster, third, "RPUSH jobs one");
+        assert_eq!(receive(&mut client), "[jobs one]");
+    });
+}
+
+/// The first write runs off-lock.
+#[test]
+fn only_a_write_with_a_long_reply_stays_uncertain() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let mut client = connect(&cluster, others(leader)[0]);
+        let long = String::from_iter((0..70_000).map(|_| fastrand::alphanumeric()));
+        assert_eq!(ask(&mut client, &format!("RPUSH list {long} {long} short")), ":3");
+        cluster.stall(&[leader], &others(leader)[..1]);
+        ["COPY list copy", "LPOP list", "RPOP list"]
+            .iter()
+            .for_each(|words| send(&mut client, words));
+        pause(300);
+        cluster.partition(&[leader], &others(leader));
+        cluster.kill(leader);
+        let [copied, first, last] = [(); 3].map(|()| receive(&mut client));
+        assert_eq!([&copied, &first[..10], &last], [":1", "-UNCERTAIN", "short"]);
+        assert_eq!(ask(&mut client, "LLEN list"), ":1");
+        assert_eq!(counts(&cluster, others(leader)[0]), [2, 0, 1]);
+    });
+}
