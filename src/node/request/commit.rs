@@ -13,10 +13,14 @@ use std::sync::Arc;
 
 use crate::common::batch::Batch;
 use kvorum_runtime::error;
-use kvorum_runtime::task::spawn;
+use kvorum_runtime::task::{spawn, yield_now};
 use kvorum_storage::log::LogError;
 
 use super::Executor;
+
+/// So many evictions take a millisecond or two. A task whose input keeps arriving would otherwise
+/// repeat them a hundred times before the runtime looks for other clients.
+const EVICTIONS_PER_TURN: u64 = 128;
 
 impl Executor {
     /// Ends a batch: waits for the WAL, then sends its replies and frames.
@@ -36,6 +40,10 @@ impl Executor {
             batch.commit.clear();
         }
         self.coordinator.flush(batch);
+        if batch.evicted_count >= EVICTIONS_PER_TURN {
+            batch.evicted_count = 0;
+            yield_now().await;
+        }
         Ok(())
     }
 

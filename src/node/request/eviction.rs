@@ -77,6 +77,10 @@ impl Scheduler {
     /// empty. So a batch evicts more than one step only if eviction is falling behind.
     fn evict(&self, batch: &mut Batch) -> bool {
         let (step, urgent_step) = if batch.has_writes { WRITER_STEPS } else { BYSTANDER_STEPS };
+        // A client that only reads has added nothing, and its replies would wait for the WAL.
+        if !batch.has_writes && batch.events.session.is_some() {
+            return false;
+        }
         let mut counts = 0..urgent_step;
         self.evict_each(batch, |batch, policy_of| {
             let store = &self.engine.store;
@@ -148,6 +152,7 @@ impl Scheduler {
         }
         (batch.events.forwarded, batch.events.session) = writer;
         self.coordinator.metrics.evicted_keys.add(evicted);
+        batch.evicted_count += evicted;
         evicted > 0
     }
 
