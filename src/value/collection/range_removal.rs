@@ -19,6 +19,17 @@ const BATCH_LEN: usize = 32;
 /// If at least one member in so many is removed, most leaves change, and all are swept in order.
 const SWEPT_SHARE_MIN: usize = 16;
 
+/// The places of the first and the last element in an index range, which must exist.
+pub(crate) fn range_ends(all: &Collection, indexes: &Range<usize>) -> [SortKey; 2] {
+    let ends = [indexes.start, indexes.end - 1];
+    if all.kind != ValueKind::Zset || all.is_large() {
+        return ends.map(|index| all.sort_key_at(index));
+    }
+    all.small_elements()
+        .range_ends(indexes)
+        .map(|(score, name)| (score, OwnedName::from_slice(name)))
+}
+
 impl Collection {
     /// The place of the element at an index, which must exist.
     pub(crate) fn sort_key_at(&self, index: usize) -> SortKey {
@@ -28,17 +39,6 @@ impl Collection {
             found = Some((score, OwnedName::from_slice(name)));
         });
         found.expect("the index is within the collection")
-    }
-
-    /// The places of the first and the last element in an index range, which must exist.
-    pub(crate) fn range_ends(&self, indexes: &Range<usize>) -> [SortKey; 2] {
-        let ends = [indexes.start, indexes.end - 1];
-        if self.kind != ValueKind::Zset || self.is_large() {
-            return ends.map(|index| self.sort_key_at(index));
-        }
-        self.small_elements()
-            .range_ends(indexes)
-            .map(|(score, name)| (score, OwnedName::from_slice(name)))
     }
 
     /// The number of elements before a place, and at it if `is_inclusive`.
@@ -139,7 +139,7 @@ impl Collection {
 
     /// Removes a range of a sorted set by one pass over its leaves, last to first.
     fn sweep_members(&mut self, indexes: Range<usize>, visit: &mut dyn FnMut(&[u8], &Cell<'_>)) {
-        let [first, last] = self.range_ends(&indexes);
+        let [first, last] = range_ends(self, &indexes);
         if let Some(index) = &mut self.score_index {
             index.remove_range(indexes.start, indexes.len());
         }
