@@ -145,3 +145,23 @@ fn pipelined_transactions_run_together_and_publish_in_order() {
         }
     });
 }
+
+/// Celery does not read the reply to SUBSCRIBE before it starts the task that publishes.
+#[test]
+fn subscription_takes_effect_while_an_earlier_one_waits_for_a_silent_node() {
+    simulate(|| {
+        let cluster = Cluster::start(3, 3, 1, 2);
+        let mut subscriber = subscribe(&cluster, 1);
+        cluster.stall(&[1], &[3]);
+        for words in [["UNSUBSCRIBE", "news"], ["SUBSCRIBE", "result"]] {
+            subscriber.send(&words).unwrap();
+            thread::sleep(Duration::from_millis(50));
+        }
+        assert_eq!(ask(&mut cluster.client(2), "PUBLISH result done"), ":1");
+        let published_at = Instant::now();
+        for push in ["[unsubscribe news :0]", "[subscribe result :1]", "[message result done]"] {
+            assert_eq!(show(&subscriber.receive().unwrap()), push);
+            assert!(published_at.elapsed() > Duration::from_millis(500), "it waits for n3");
+        }
+    });
+}

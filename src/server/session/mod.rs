@@ -26,6 +26,7 @@ pub(super) mod multi;
 pub(super) mod pipeline;
 mod precheck;
 pub(super) mod script_fetch;
+mod subscription_wait;
 pub(super) mod subscriptions;
 pub(super) mod tracking;
 
@@ -417,6 +418,7 @@ impl Session {
         let Stream { reader, writer } = stream;
         let mut scanner = RequestScanner::new();
         let mut out = Reply::new(Protocol::Resp2);
+        let mut syncing = subscription_wait::SubscriptionWait::default();
         let replies = self.replies.clone();
         let client = self.client.clone();
         let mut reason = if input.is_empty() { StopReason::Drained } else { StopReason::NewInput };
@@ -443,8 +445,12 @@ impl Session {
                     .map_err(io::Error::other)?;
                 self.wait_for_subscribers(server).await;
                 server.node.pubsub.throttle_events(&mut self.batch).await;
-                if let Some(change) = self.subscriptions.unconfirmed_change.take() {
-                    server.node.pubsub.wait_until_synced(change).await;
+                if syncing.is_needed(self) {
+                    let source = (&mut *reader, &mut input, reason == StopReason::Drained);
+                    if syncing.wait_or_read((server, self), source, (writer, &mut out)).await? {
+                        reason = StopReason::NewInput;
+                        continue;
+                    }
                 }
                 if self.pending == 0 || !self.should_coalesce(&out) {
                     self.write(server, writer, &mut out)?;
