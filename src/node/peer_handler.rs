@@ -530,6 +530,9 @@ impl Node {
                     &IncomingForward { peer, id, options, deadline_ms, session, request },
                 );
             }
+            Message::PinnedArgument { id, index, value } => {
+                self.executor.inflight.pin_argument(id, index as usize, value)
+            }
             Message::OpenSession { group, session, term } => {
                 if let Some(group) = self.executor.groups.by_id(GroupId(group)) {
                     group.served.lock().open(peer, SessionId(session), Term(term));

@@ -92,6 +92,7 @@ mod kind {
     pub(super) const ACK_REQUEST: u8 = 46;
     pub(super) const OPEN_SESSION: u8 = 47;
     pub(super) const SESSION_FWD: u8 = 48;
+    pub(super) const PINNED_ARGUMENT: u8 = 49;
 }
 
 /// How the receiver of a forwarded request routes it.
@@ -291,6 +292,15 @@ pub enum Message<'a> {
         /// Whether its reply is to be logged with it.
         wants_receipt: bool,
         request: &'a [u8],
+    },
+    /// What `$` means in a forwarded XREAD, also if that is sent again.
+    PinnedArgument {
+        /// The request id.
+        id: u64,
+        /// The position of the argument.
+        index: u32,
+        /// The id of the stream's last entry.
+        value: &'a [u8],
     },
     /// The sender of a `Fwd` has stopped waiting. The receiver replies at once, unless it already
     /// has.
@@ -628,6 +638,11 @@ impl<'a> Message<'a> {
                 header.put_u32(deadline_ms);
                 header.finish(request, out);
             }
+            Message::PinnedArgument { id, index, value } => {
+                let mut header = header_with_u64(kind::PINNED_ARGUMENT, id);
+                header.put_u32(index);
+                header.finish(value, out);
+            }
             Message::OpenSession { group, session, term } => {
                 let mut header = header_with_u64(kind::OPEN_SESSION, group);
                 header.put_u64(session);
@@ -788,6 +803,11 @@ impl<'a> Message<'a> {
                 options: ForwardOptions::decode([cursor.u8()?, cursor.u8()?, cursor.u8()?]),
                 deadline_ms: cursor.u32()?,
                 request: cursor.rest(),
+            },
+            kind::PINNED_ARGUMENT => Message::PinnedArgument {
+                id: cursor.u64()?,
+                index: cursor.u32()?,
+                value: cursor.rest(),
             },
             kind::OPEN_SESSION => {
                 let (group, session, term) = (cursor.u64()?, cursor.u64()?, cursor.u64()?);

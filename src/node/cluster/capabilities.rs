@@ -63,7 +63,7 @@ pub(crate) enum Capability {
     GossipDeltas = 36,
     /// Replies that travel with their write's record, and delayed acknowledgements.
     EarlyReplies = 37,
-    /// [Sessions and receipts](kvorum_linear::receipts) in `linear` groups.
+    /// [Sessions and receipts](kvorum_linear::receipts) in `linear` groups, and pinned arguments.
     Receipts = 38,
 }
 

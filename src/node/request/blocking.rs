@@ -23,6 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::local::LocalExecutor;
+use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
@@ -97,6 +98,14 @@ impl Scheduler {
                 );
             }
         };
+        if let Some((peer, id)) = batch.events.forwarded
+            && self.replication.supports(peer, Capability::Receipts)
+        {
+            for (at, value) in &pinned {
+                let (index, value) = (*at as u32, value.as_bytes());
+                batch.to(peer).send(&Message::PinnedArgument { id, index, value });
+            }
+        }
         let mut args = task.request.args.to_vec();
         pinned.iter().for_each(|(at, id)| args[*at] = id.as_bytes());
         let request = &Request { args: &args, ..*task.request };
@@ -455,6 +464,15 @@ impl Inflight {
                 forward.remote_block.as_deref(),
                 ending,
             );
+        }
+    }
+
+    /// Replaces an argument of a request, for when it is routed again.
+    pub(crate) fn pin_argument(&self, id: u64, index: usize, value: &[u8]) {
+        let mut forwards = self.forwards.lock();
+        let remote = forwards.find(SlabKey::of_forward(id)).and_then(|it| it.remote_block.as_mut());
+        if let Some(argument) = remote.and_then(|remote| remote.request.args.get_mut(index)) {
+            *argument = value.into();
         }
     }
 

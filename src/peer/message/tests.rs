@@ -97,6 +97,9 @@ impl OwnedTestMessage {
                 wants_receipt: a & 1 == 1,
                 request: bytes,
             },
+            kind::PINNED_ARGUMENT => {
+                Message::PinnedArgument { id, index: wide as u32, value: bytes }
+            }
             kind::ACK_REQUEST => Message::AckRequest,
             kind::TXNS_OMITTED => Message::TxnsOmitted,
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,

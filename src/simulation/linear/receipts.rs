@@ -15,7 +15,7 @@ use super::group::{
 };
 
 /// One round of a producer, and the start of each reply. `@` is its tag and `#` the round.
-const ROUND: [(&str, &str); 14] = [
+const ROUND: [(&str, &str); 18] = [
     ("INCR @count", ":#"),
     ("SETNX @lock a", ":1"),
     ("SETNX @lock b", ":0"),
@@ -30,6 +30,10 @@ const ROUND: [(&str, &str); 14] = [
     ("RENAMENX @count @moved", ":1"),
     ("RENAMENX @moved @count", ":1"),
     ("EVAL return(redis.call('INCR',KEYS[1])) 1 @scripts", ":#"),
+    ("MULTI", "+OK"),
+    ("INCR @across", "+QUEUED"),
+    ("INCR {}@", "+QUEUED"),
+    ("EXEC", "[:# :#]"),
 ];
 
 fn pause(ms: u64) {
@@ -215,6 +219,21 @@ fn pop_keeps_waiting_although_the_log_of_its_time_is_compacted() {
         await_leader(&cluster, &[origin, third]);
         run(&cluster, third, "RPUSH jobs one");
         assert_eq!(receive(&mut client), "[jobs one]");
+    });
+}
+
+#[test]
+fn stream_reader_continues_where_the_first_leader_has_begun() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let mut client = connect(&cluster, others(leader)[0]);
+        assert_eq!(ask(&mut client, "XADD log 1 f v"), "1-0");
+        send(&mut client, "XREAD BLOCK 0 STREAMS log $");
+        pause(100);
+        cluster.stall(&[leader], &others(leader)[..1]);
+        run(&cluster, leader, "XADD log 2 f v");
+        cluster.freeze(leader);
+        assert_eq!(receive(&mut client), "[[log [[2-0 [f v]]]]]");
     });
 }
 

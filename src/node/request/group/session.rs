@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kvorum_base::id::{MemberIndex, NodeId};
-use kvorum_command::txn::specs::is_part;
 use kvorum_coordinator::blocked_queue::UnblockReason;
 use kvorum_linear::receipts::{ReceiptAnswer, ReceiptQuery, SessionId, WriteVerdict};
 use kvorum_linear::replica::GroupRoute;
@@ -57,14 +56,12 @@ impl LinearGroup {
         self.session.read().as_ref().is_some_and(|session| !self.check_session(session, route))
     }
 
-    /// What to remember of a request for the leader. The parts of a request across shards have
-    /// their own rules for resending.
+    /// What to remember of a request for the leader.
     pub(super) fn leader_forward(
         &self,
         request: &Request<'_>,
         session: Option<&Arc<LeaderSession>>,
     ) -> LeaderForward {
-        let session = session.filter(|_| !is_part(request.spec));
         let is_kept = !request.writes() && !request.can_block()
             || session.is_some() && request.size() <= KEPT_SIZE_MAX;
         LeaderForward {
@@ -246,13 +243,16 @@ impl Forwarder {
         answer: &ReceiptAnswer,
         later: &mut LaterRequests,
     ) -> Option<DeferredRequest> {
-        let Some(LeaderForward { request, in_session: Some(place), .. }) = forward.leader.take()
+        let Some(LeaderForward { mut request, in_session: Some(place), .. }) =
+            forward.leader.take()
         else {
             unreachable!("it was taken from a session")
         };
         let verdict = forward.verdict(id, &place, answer);
         let ForwardedRequest { reply_to, mut routing_deadline, remote_block, .. } = forward;
-        if remote_block.is_some() {
+        if let Some(remote) = remote_block {
+            // This copy has the pinned arguments.
+            request = Some(remote.request.into());
             let reason = UnblockReason::Disconnected.code();
             let _ = place.session.link.send(&Message::FwdCancel { id, reason });
             routing_deadline = self.local.deadline(batch, 0);
