@@ -120,9 +120,9 @@ def parse(summaries: dict[str, str], commands: Collection[str]) -> Options:
         help="one: the servers to compare with (%(default)s)")
     add("--commands", type=list_of(commands), metavar="LIST", help="one: only these, as in set,get")
     add("--pipeline", type=count, metavar="N", help="patterns, programs, sweep: the depth (16)")
-    add("--clients-at", choices=("leader", "follower"), help="linear, etcd: which node (leader)")
+    add("--clients-at", choices=("leader", "follower"), help="linear, etcd, replays (leader)")
     add("--trials", type=count, metavar="N", help="failover: faults of each kind (21, quick: 5)")
-    add("--rate", type=count, metavar="N", help="compaction: writes per second (20000)")
+    add("--rate", type=count, metavar="N", help="writes a second: compaction 20000, latency 3000")
     add("--seconds", type=count, metavar="N",
         help="compaction: duration (120, quick: 30); resident: of each row (600, quick: 10)")
     options = parser.parse_intermixed_args(namespace=Options())

@@ -51,7 +51,7 @@ class Player:
         self.filled_with: Operation | None = None
         self.error_share = 0.0
         if "--layout spread" not in servers.flags:
-            servers.place_clients()
+            servers.place_clients(options.clients_at)
 
     def play(self, load: Load, count: int, setup: Operation = ()) -> float:
         """Returns the CPU seconds of `count` operations of the load, or runs `setup` as often."""

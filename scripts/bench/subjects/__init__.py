@@ -59,6 +59,7 @@ SUBJECTS = {
     "builds": Subject(builtin.builds, "redis-benchmark", is_documented=False),
     "publish": Subject(publish.run, "valkey publish_load", hidden_in_docs=[PER_SECOND]),
     "three": Subject(three.two_copies, "redis redis-benchmark wait_load"),
+    "latency": Subject(three.latency, "valkey steady_load", is_documented=False),
     "quorum": Subject(three.quorum, "redis-benchmark replay_load", hidden_in_docs=[PER_SECOND]),
     "linear": Subject(linear.run, "redis-benchmark"),
     "shards": Subject(shards.run, "redis-benchmark wait_load replay_load"),

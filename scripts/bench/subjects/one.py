@@ -81,7 +81,7 @@ def linger(options: Options) -> Rows:
     def run_steady(servers: Servers, rate: int) -> Sample:
         arguments = f"{servers.port} 64 {rate} {requests}"
         per_cpu, output = run_counted(servers, options.programs["steady_load"], arguments, requests)
-        reached, p50, p99 = map(float, output.split())
+        reached, p50, p99, _ = map(float, output.split())
         return {PER_CPU: per_cpu, PER_SECOND: reached, "p50, µs": p50, "p99, µs": p99}
 
     with running(lineup(options, kvorum(options, "off"), flags="--linger-us 100")) as group:

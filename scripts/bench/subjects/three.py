@@ -3,7 +3,7 @@
 from bench.generators import CLIENTS, KEYS, benchmark, run_counted
 from bench.measure import PER_CPU, PER_SECOND, Comparison, Rows, Sample
 from bench.options import Options
-from bench.replay import KEY, VALUE, Load, replay
+from bench.replay import KEY, VALUE, Load, beside_valkey, replay
 from bench.servers import Redis, Servers, kvorum, lineup, peer, running
 from bench.subjects.builtin import run_tests
 
@@ -42,3 +42,20 @@ def quorum(options: Options) -> Rows:
     group = lineup(options, kvorum(options, "eventual", nodes=3), flags="--r 2", nodes=3)
     yield from replay(options, group, [Load("pipelined SET, 64 bytes", [[["SET", KEY, VALUE]]])])
     yield from run_tests(Comparison(options, group), "3 bytes", "set get", 1, 16)
+
+
+def latency(options: Options) -> Rows:
+    """SETs at a fixed rate on three nodes, beside Valkey with AOF, two replicas and WAIT."""
+
+    def run_steady(servers: Servers, role: str, rate: int) -> Sample:
+        servers.place_clients(role)
+        requests = round(rate * options.duration(10, 2))
+        arguments = f"{servers.port} 64 {rate} {requests} {int(isinstance(servers, Redis))}"
+        _, output = run_counted(servers, options.programs["steady_load"], arguments, requests)
+        _, p50, p99, p999 = map(float, output.split())
+        return {"p50, µs": p50, "p99, µs": p99, "p99.9, µs": p999}
+
+    with running(beside_valkey(options, 3)) as group:
+        compare = Comparison(options, group)
+        yield from compare.row("at the coordinator", run_steady, "leader", options.rate or 3_000)
+        yield from compare.row("at another node", run_steady, "follower", options.rate or 3_000)
