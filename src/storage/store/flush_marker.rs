@@ -421,7 +421,7 @@ impl VnodeSet {
 impl Store {
     /// The key hashes of a vnode's flush markers. An exchange must send these to the peer first.
     pub fn flush_marker_hashes(&self, vnode: VnodeId) -> Vec<u64> {
-        let state = self.vnodes[vnode.index()].lock();
+        let state = self.state(vnode);
         state
             .flush_markers
             .0
@@ -434,6 +434,6 @@ impl Store {
 
     /// The causal context of a missing key: the writes that flush markers cover.
     pub fn flushed_context(&self, vnode: VnodeId, key: &[u8]) -> Option<CausalContext> {
-        self.vnodes[vnode.index()].lock().flush_markers.flushed_context(key)
+        self.state(vnode).flush_markers.flushed_context(key)
     }
 }

@@ -473,7 +473,7 @@ impl Store {
     pub fn promise_writes_above(&self, to: Hlc) {
         self.promised_ms.fetch_max(to.ms().0, Ordering::Relaxed);
         for state in &self.vnodes {
-            let mut state = state.lock();
+            let mut state = self.lock(state);
             state.hlc = state.hlc.max(to);
         }
     }

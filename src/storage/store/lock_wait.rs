@@ -277,8 +277,12 @@ mod tests {
         let (vnode, now) = (VnodeId(3), UnixMs(1));
         let (ended, end) = channel();
         let waiting = store.enter_script();
-        let (read, others) = store.txn(&[vnode], now, |_| {
-            let reading = store.clone();
+        let (read, others) = store.txn(&[vnode], now, |txn| {
+            // Now it has the vnode's metadata too.
+            assert!(!txn.has_cold());
+            let [reading, repairing, compacting] = [(); 3].map(|()| store.clone());
+            runtime.spawn(async move { repairing.flush_marker_hashes(vnode) });
+            runtime.spawn(async move { compacting.stored(|_| true) });
             let read =
                 runtime.spawn(async move { reading.read(vnode, now, |keys| keys.key_count()) });
             let others = runtime.spawn(async move { ended.send(()) });

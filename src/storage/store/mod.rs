@@ -590,13 +590,13 @@ impl Store {
         let vnodes = (0u16..).map(VnodeId).zip(&self.vnodes);
         vnodes
             .filter(|&(vnode, _)| wanted(vnode))
-            .map(|(_, state)| state.lock().stored as u64)
+            .map(|(_, state)| self.lock(state).stored as u64)
             .sum()
     }
 
     /// Per vnode, the position of the last clear of all keys. Earlier frames are dead.
     pub(super) fn clear_positions(&self) -> Vec<LogPosition> {
-        self.vnodes.iter().map(|state| state.lock().cleared_at).collect()
+        self.vnodes.iter().map(|state| self.lock(state).cleared_at).collect()
     }
 
     /// Sets the generation of a vnode's new frames.
@@ -904,7 +904,7 @@ impl Store {
     /// Records that the log being replayed may lack frames of these vnodes.
     pub(crate) fn record_missing_frames(&self, vnodes: impl IntoIterator<Item = VnodeId>) {
         for state in vnodes.into_iter().filter_map(|vnode| self.vnodes.get(vnode.index())) {
-            state.lock().lacks_frames = true;
+            self.lock(state).lacks_frames = true;
         }
     }
 

@@ -678,7 +678,7 @@ impl TxnExecutor<'_, '_> {
     fn run_step(&mut self, command: &ResolvedCommand<'_>, is_alone: bool, out: &mut Reply) {
         let ResolvedCommand { spec, args, .. } = *command;
         if unlikely!(self.keys.len() > SHORT_COMMANDS_MAX) {
-            self.relieve_runtime(RELIEF_DELAY);
+            self.relieve_runtime_between_steps();
         }
         let begun = is_timed(spec, args, self.slowlog_threshold).then(Instant::now);
         match spec.run {
@@ -696,6 +696,17 @@ impl TxnExecutor<'_, '_> {
     #[cold]
     fn relieve_runtime(&mut self, delay: Duration) {
         self.relief.get_or_insert_with(|| RuntimeRelief::after(delay).into()).poll();
+    }
+
+    /// The same for work that ends by itself. The other thread may be stuck behind its locks, so it
+    /// spends at most a fifth of its time waiting for that one.
+    #[cold]
+    fn relieve_runtime_between_steps(&mut self) {
+        let began = Instant::now();
+        self.relieve_runtime(RELIEF_DELAY);
+        if began.elapsed() > RELIEF_DELAY && !self.is_in_script {
+            self.relief = Some(RuntimeRelief::after(4 * began.elapsed()).into());
+        }
     }
 
     /// The slot of a key, if it is among the first that the transaction has declared.
@@ -905,7 +916,7 @@ impl TxnExecutor<'_, '_> {
             }
             self.may_be_long = true;
             let load = |key: &Vec<u8>| {
-                self.relieve_runtime(RELIEF_DELAY);
+                self.relieve_runtime_between_steps();
                 self.loaded.load(self.txn, key)
             };
             if let Err(why) = cold.iter().try_for_each(load) {
