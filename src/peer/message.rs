@@ -11,6 +11,8 @@
 //! needs no allocation on either side. The payloads (records, requests, exchanges, gossip) are
 //! opaque here; the modules that produce them define their meaning.
 
+mod kind;
+
 use bytes::BytesMut;
 
 use kvorum_base::hash::Digest;
@@ -42,58 +44,6 @@ pub const CHECK_BEHIND_STREAMS: u8 = 2;
 
 /// Flag in the id of a [`Message::Check`], for the sender's own use: it belongs to a digest read.
 pub const CHECK_DIGEST_READ: u64 = 1 << 63;
-
-mod kind {
-    pub(super) const REP: u8 = 1;
-    pub(super) const REP_ACK: u8 = 2;
-    pub(super) const FWD: u8 = 3;
-    pub(super) const FWD_REPLY: u8 = 4;
-    pub(super) const CHECK: u8 = 5;
-    pub(super) const CHECK_REPLY: u8 = 6;
-    pub(super) const PUT: u8 = 7;
-    pub(super) const PUT_ACK: u8 = 8;
-    pub(super) const TREE: u8 = 9;
-    pub(super) const PING: u8 = 10;
-    pub(super) const PONG: u8 = 11;
-    pub(super) const STATUS: u8 = 12;
-    pub(super) const GOSSIP: u8 = 13;
-    pub(super) const GOODBYE: u8 = 14;
-    pub(super) const RESUME: u8 = 15;
-    pub(super) const CAUGHT_UP: u8 = 16;
-    pub(super) const GAP_REPAIRED: u8 = 17;
-    pub(super) const FWD_CANCEL: u8 = 18;
-    pub(super) const PUT_WITH_WATERMARK: u8 = 19;
-    pub(super) const GC_WATERMARKS: u8 = 20;
-    pub(super) const REP_ACK_EXCEPT: u8 = 21;
-    pub(super) const REP_DEFERRED: u8 = 22;
-    pub(super) const REP_PART: u8 = 23;
-    pub(super) const SUBSCRIPTIONS: u8 = 24;
-    pub(super) const SUBSCRIPTIONS_ACK: u8 = 25;
-    pub(super) const PUBLISH: u8 = 26;
-    pub(super) const TOPOLOGY: u8 = 27;
-    pub(super) const META: u8 = 28;
-    pub(super) const LINEAR: u8 = 29;
-    pub(super) const ENTRY_REQUEST: u8 = 30;
-    pub(super) const ENTRY_SENT: u8 = 31;
-    pub(super) const PUT_WITH_AUTHORS: u8 = 32;
-    pub(super) const AUTHOR_PROGRESS: u8 = 33;
-    pub(super) const FALLEN_BEHIND: u8 = 34;
-    pub(super) const FORK: u8 = 35;
-    pub(super) const REGION: u8 = 36;
-    pub(super) const RESUME_POINTS: u8 = 37;
-    pub(super) const BARRIER: u8 = 38;
-    pub(super) const BARRIER_PASSED: u8 = 39;
-    pub(super) const KNOWN_WRITES_REQUEST: u8 = 40;
-    pub(super) const KNOWN_WRITES: u8 = 41;
-    pub(super) const READ_REPORT: u8 = 42;
-    pub(super) const TXNS_OMITTED: u8 = 43;
-    pub(super) const GOSSIP_DELTA: u8 = 44;
-    pub(super) const EARLY_REPLY: u8 = 45;
-    pub(super) const ACK_REQUEST: u8 = 46;
-    pub(super) const OPEN_SESSION: u8 = 47;
-    pub(super) const SESSION_FWD: u8 = 48;
-    pub(super) const PINNED_ARGUMENT: u8 = 49;
-}
 
 /// How the receiver of a forwarded request routes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
