@@ -46,7 +46,7 @@ pub type BusyVnodes = Arc<Mutex<SmallVec<[VnodeId; 4]>>>;
 #[derive(Debug, Default)]
 pub(super) struct RunningScripts {
     count: AtomicUsize,
-    blocked_threads: AtomicUsize,
+    pub(super) blocked_threads: AtomicUsize,
     busy: Mutex<Vec<BusyVnodes>>,
     /// Signals that a script has released its locks. A waiter may miss it.
     ended: Condvar,

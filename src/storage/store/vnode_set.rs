@@ -178,6 +178,7 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use kvorum_base::hash::HashSeed;
+    use kvorum_runtime::time::Instant;
 
     use super::*;
 
@@ -223,8 +224,10 @@ mod tests {
                 let txn = store.write_set(&[vnode], &turn, UnixMs(1)).unwrap();
                 txn.read_vnode(vnode).unwrap().now
             });
-            while !turn.is_locked() && !waiter.is_finished() {
-                std::hint::spin_loop();
+            let began = Instant::now();
+            while store.running_scripts.blocked_threads.load(Ordering::SeqCst) == 0 {
+                assert!(began.elapsed().as_secs() < 60, "the transaction waits for its lock");
+                std::thread::yield_now();
             }
             store.promised_ms.store(2, Ordering::Relaxed);
             drop(earlier_holder);
