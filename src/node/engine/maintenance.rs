@@ -28,6 +28,7 @@ use kvorum_storage::compaction::snapshot::replace_snapshot;
 use kvorum_storage::compaction::{CompactionHandle, Compactor, compaction_loop};
 use kvorum_storage::load::recover;
 use kvorum_storage::log::LogError;
+use kvorum_storage::store::spill_backlog::SpillBacklog;
 
 use super::Engine;
 use super::data_loss::DataLoss;
@@ -97,14 +98,14 @@ impl Maintenance {
 }
 
 impl Engine {
-    /// Frees the memory of flushed keys, forever, yielding to clients.
+    /// Frees flushed keys and spills what exceeds a lowered limit, forever, yielding to clients.
     pub(crate) async fn lazy_free_loop(&self) {
         loop {
             sleep(FREE_EVERY).await;
             self.idle.wait().await;
             let groups = self.attached();
             for store in groups.iter().map(|group| &group.store).chain([&self.store]) {
-                while store.free_batch() {
+                while store.free_batch() || SpillBacklog::step(store) {
                     yield_now().await;
                 }
             }

@@ -36,6 +36,7 @@ use kvorum_storage::load::RecoveryProgress;
 use kvorum_storage::log::Log;
 use kvorum_storage::node_state::NodeState;
 use kvorum_storage::store::Store;
+use kvorum_storage::store::spill_backlog::SpillBacklog;
 
 use data_loss::DamagedVnodes;
 use defragmenter::Defragmenter;
@@ -335,10 +336,17 @@ impl Engine {
 
     /// Bounds the memory of keys, values and tables together; 0: no limit.
     pub fn set_maxmemory(&self, bytes: u64) {
-        self.budget.store(bytes, Ordering::Relaxed);
+        let before = self.budget.swap(bytes, Ordering::Relaxed);
+        let is_lowered = bytes > 0 && (before == 0 || bytes < before) && !self.is_loading();
         self.store.set_budget(bytes);
+        if is_lowered {
+            SpillBacklog::begin(&self.store);
+        }
         self.maintenance.compaction().set_key_files(bytes > 0);
         self.attached().iter().for_each(|group| group.set_maxmemory(bytes));
+        if is_lowered && !self.attached().is_empty() {
+            self.share_memory(maintenance::resident_bytes());
+        }
         if !self.is_loading() {
             self.store.spill_if_needed(now());
         }

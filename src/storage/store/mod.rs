@@ -75,6 +75,7 @@ mod shard_pair;
 mod shared_string;
 mod single_node;
 mod spill;
+pub mod spill_backlog;
 pub(crate) mod state_parts;
 pub(super) mod table;
 pub mod txn;

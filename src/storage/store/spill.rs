@@ -32,6 +32,7 @@ use super::access_table::AccessTable;
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::Footprint;
+use super::spill_backlog::SpillBacklog;
 use super::vnode_read::VnodeRead;
 use super::vnode_read::{fits_frame, record_of};
 use super::vnode_write::VnodeWrite;
@@ -121,6 +122,7 @@ pub(crate) struct SpillState {
     /// The last frame that a sweep has appended, and the bytes of those that may not be written yet.
     unwritten: Mutex<Option<(VnodeId, LogPosition, usize)>>,
     pub(super) accesses: AccessTable,
+    pub(super) backlog: SpillBacklog,
     /// Buckets visited so far.
     #[cfg(test)]
     pub(crate) scanned: AtomicUsize,
@@ -293,54 +295,15 @@ impl Store {
         if limit == 0 || used <= limit.max(self.sweep.backoff_until.load(Ordering::Relaxed)) {
             return;
         }
-        let (target, slack) = self.target();
+        let (target, slack) = self.spill_target();
+        let target = target.max(self.sweep.backlog.level());
         if used <= target + slack {
             return;
         }
-        let is_unwritable = self.log().is_none_or(|log| log.write_error().is_some());
-        let appends = !is_unwritable && !self.is_replaying();
-        if appends && self.must_await_write() {
-            // A group's driver writes only between entries, and one entry may load any amount.
-            if let Some(log) = self.log().filter(|log| log.has_entries()) {
-                log.write_entries(log.end_position(), false);
-            }
+        let buckets = BUCKETS_MIN + OVERSCAN_FACTOR * (used - target) / self.spillable_per_bucket();
+        let Some(found) = sweep_down_to(self, target, buckets.min(BUCKETS_MAX), now) else {
             return;
-        }
-        let (excess, each) = (used - target, self.spillable_per_bucket());
-        let mut bucket_budget = (BUCKETS_MIN + OVERSCAN_FACTOR * excess / each).min(BUCKETS_MAX);
-        let (vnodes, mut idle) = (self.vnodes.len(), 0);
-        let (mut appended, mut paged, mut found, mut steps) = (0, 0, 0, 0);
-        while self.used() > target
-            && idle < vnodes
-            && bucket_budget > 0
-            && appended < APPENDED_MAX
-            && paged < PAGED_MAX
-        {
-            let next = self.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
-            let passed = steps / vnodes * BUCKETS_PER_LOCK;
-            steps += 1;
-            if self.map.try_write(VnodeId(next as u16)).is_none_or(|held| held.table().len() == 0) {
-                // A script may hold the lock for long, or the vnode is only reserved for a keyspace
-                // ring.
-                idle += 1;
-                continue;
-            }
-            let swept = self.write(VnodeId(next as u16), now, |keys| {
-                keys.sweep(bucket_budget.min(BUCKETS_PER_LOCK), passed, appends)
-            });
-            #[cfg(test)]
-            self.sweep.scanned.fetch_add(swept.scanned, Ordering::Relaxed);
-            bucket_budget = bucket_budget.saturating_sub(swept.scanned);
-            appended += swept.appended;
-            paged += swept.paged;
-            found += swept.found;
-            if swept.is_in_collection {
-                // Its chunks are all visited before the hand moves on, like as many keys.
-                self.sweep.next.store(next, Ordering::Relaxed);
-                steps -= 1;
-            }
-            idle = if swept.idle { idle + 1 } else { 0 };
-        }
+        };
         let step = slack.min(BACKOFF_BYTES);
         let backoff_until =
             if self.used() > target && found < step { self.used() + step } else { 0 };
@@ -356,7 +319,7 @@ impl Store {
     }
 
     /// The memory level that a sweep aims for, and the excess over it that starts one.
-    fn target(&self) -> (usize, usize) {
+    pub(super) fn spill_target(&self) -> (usize, usize) {
         let budget = self.sweep.budget();
         let slack = (budget / SLACK_DIVISOR).min(SLACK_MAX);
         let least = self.spill_lower_bound() + self.sweep.largest.load(Ordering::Relaxed);
@@ -405,6 +368,59 @@ impl Store {
     pub fn loaded_count(&self) -> u64 {
         self.sweep.loaded.load(Ordering::Relaxed)
     }
+}
+
+/// Advances the hand until memory is at `target`, by `bucket_budget` buckets at most. Returns the
+/// bytes that it has [found](SweepResult::found), or `None` if the log must be written first.
+pub(super) fn sweep_down_to(
+    store: &Store,
+    target: usize,
+    mut bucket_budget: usize,
+    now: UnixMs,
+) -> Option<usize> {
+    let is_unwritable = store.log().is_none_or(|log| log.write_error().is_some());
+    let appends = !is_unwritable && !store.is_replaying();
+    if appends && store.must_await_write() {
+        // A group's driver writes only between entries, and one entry may load any amount.
+        if let Some(log) = store.log().filter(|log| log.has_entries()) {
+            log.write_entries(log.end_position(), false);
+        }
+        return None;
+    }
+    let (vnodes, mut idle) = (store.vnodes.len(), 0);
+    let (mut appended, mut paged, mut found, mut steps) = (0, 0, 0, 0);
+    while store.used() > target
+        && idle < vnodes
+        && bucket_budget > 0
+        && appended < APPENDED_MAX
+        && paged < PAGED_MAX
+    {
+        let next = store.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
+        let passed = steps / vnodes * BUCKETS_PER_LOCK;
+        steps += 1;
+        if store.map.try_write(VnodeId(next as u16)).is_none_or(|held| held.table().len() == 0) {
+            // A script may hold the lock for long, or the vnode is only reserved for a keyspace
+            // ring.
+            idle += 1;
+            continue;
+        }
+        let swept = store.write(VnodeId(next as u16), now, |keys| {
+            keys.sweep(bucket_budget.min(BUCKETS_PER_LOCK), passed, appends)
+        });
+        #[cfg(test)]
+        store.sweep.scanned.fetch_add(swept.scanned, Ordering::Relaxed);
+        bucket_budget = bucket_budget.saturating_sub(swept.scanned);
+        appended += swept.appended;
+        paged += swept.paged;
+        found += swept.found;
+        if swept.is_in_collection {
+            // Its chunks are all visited before the hand moves on, like as many keys.
+            store.sweep.next.store(next, Ordering::Relaxed);
+            steps -= 1;
+        }
+        idle = if swept.idle { idle + 1 } else { 0 };
+    }
+    Some(found)
 }
 
 /// The stored size of what must be in memory to change a block's value.

@@ -21,6 +21,7 @@ use crate::log::{Log, LogLayout, Options};
 use crate::store::Store;
 use crate::store::cold_read::{LoadOutcome, ReadMode, Tier};
 use crate::store::eviction::EvictionLimit;
+use crate::store::spill_backlog::SpillBacklog;
 use kvorum_base::fsync::FsyncPolicy;
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
@@ -708,4 +709,22 @@ fn store_of_a_group_keeps_spilling_within_one_entry() {
         store.spill_if_needed(NOW);
     }
     assert!(store.used() <= 10 << 20, "{}", store.used());
+}
+
+#[test]
+fn excess_of_a_lowered_budget_is_spilled_in_steps_and_not_by_requests() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = started_store(dir.path());
+    (0..20_000)
+        .for_each(|number| put(&store, vnode_of(number), &name(number), &value(number, 500)));
+    store.set_budget(4 << 20);
+    SpillBacklog::begin(&store);
+    let take_scanned = || store.sweep.scanned.swap(0, Ordering::Relaxed);
+    while SpillBacklog::step(&store) {
+        assert!(take_scanned() <= 1_024);
+        store.spill_if_needed(NOW);
+        assert!(take_scanned() <= 1_024);
+    }
+    assert!(store.used() <= store.memory_limit(), "{}", store.used());
+    assert_eq!(get(&store, vnode_of(7), &name(7)).0, Some(value(7, 500)));
 }

@@ -1,0 +1,73 @@
+//! Spills the excess that a lower budget leaves, in short steps.
+//!
+//! No client has caused it, so none pays for it: meanwhile a request spills only what has been added
+//! since the last step.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+
+use super::Store;
+use super::block::Block;
+use super::spill::sweep_down_to;
+use crate::log::CommitPoint;
+
+/// A smaller store is swept by the next requests.
+const STORE_SIZE_MIN: usize = 4 << 20;
+
+/// The buckets that a step visits and the bytes that it frees, at most: about a millisecond.
+const STEP_BUCKETS: usize = 1_024;
+const STEP_BYTES: usize = 512 << 10;
+
+/// The state of a store's backlog.
+#[derive(Debug, Default)]
+pub struct SpillBacklog {
+    /// The memory up to which requests do not spill; 0 without a backlog.
+    level: AtomicUsize,
+    /// The steps since the last one that found anything.
+    futile_steps: AtomicUsize,
+}
+
+impl SpillBacklog {
+    pub(super) fn level(&self) -> usize {
+        self.level.load(Ordering::Relaxed)
+    }
+
+    /// Leaves what `store` now has beyond its budget to [`Self::step`].
+    pub fn begin(store: &Store) {
+        if store.used() >= STORE_SIZE_MIN {
+            store.sweep.backlog.futile_steps.store(0, Ordering::Relaxed);
+            store.sweep.backlog.level.store(store.used(), Ordering::Relaxed);
+        }
+    }
+
+    /// Spills a part of the backlog. Returns `false` if there is none.
+    pub fn step(store: &Store) -> bool {
+        let SpillBacklog { level, futile_steps } = &store.sweep.backlog;
+        let Some(log) = store.log().filter(|_| store.sweep.backlog.level() > 0) else {
+            return false;
+        };
+        let ((target, slack), used) = (store.spill_target(), store.used());
+        let steps_per_turn = store.table_memory() / size_of::<Block>() / STEP_BUCKETS;
+        if !store.sweep.can_spill()
+            || used <= target + slack
+            || futile_steps.fetch_add(1, Ordering::Relaxed) > 2 * steps_per_turn + 1
+        {
+            level.store(0, Ordering::Relaxed);
+            return false;
+        }
+        let target = target.max(used.saturating_sub(STEP_BYTES));
+        if sweep_down_to(store, target, STEP_BUCKETS, UnixMs(0)).is_some_and(|found| found > 0) {
+            futile_steps.store(0, Ordering::Relaxed);
+        }
+        // A block grows when it gets a position in the log, so a step may also add memory.
+        let adjusted = (store.sweep.backlog.level() + store.used()).saturating_sub(used);
+        level.store(adjusted.min(store.used()), Ordering::Relaxed);
+        // A value that the sweep has appended can be spilled only once it is written.
+        let mut commit = CommitPoint::default();
+        (0..store.vnode_count()).for_each(|vnode| log.extend_commit(VnodeId(vnode), &mut commit));
+        let _ = log.write_out(&commit);
+        true
+    }
+}
