@@ -125,6 +125,16 @@ impl RuntimeRelief {
         }
         (self.probe, self.due) = (Some(spawn_probe()), Instant::after(PROBE_INTERVAL));
     }
+
+    /// The same for work that ends by itself. The other thread may be stuck behind its locks, so it
+    /// spends at most a fifth of its time waiting for that one.
+    pub fn poll_with_backoff(&mut self) {
+        if self.is_due() {
+            let began = Instant::now();
+            self.poll();
+            self.due = self.due.max(Instant::after(4 * began.elapsed()));
+        }
+    }
 }
 
 /// The number of threads that run tasks. The simulator interleaves any number.

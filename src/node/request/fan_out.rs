@@ -260,16 +260,18 @@ impl QuorumCoordinator {
         };
         let mut waiting: Vec<(VnodeId, QuorumPlan, CommandRecords)> = Vec::new();
         let has_markers = self.replication.all_support_flush_markers();
+        // No flush marker at level `quorum`, where replicas compare each key's causal context.
+        let uses_marker = |vnode| has_markers && !self.cluster.strictest_at(vnode).is_strict();
         let flush = &mut |vnode, keys: &mut VnodeWrite<'_>| {
-            // No flush marker at level `quorum`, where replicas compare each key's causal context.
-            let use_marker = has_markers && !self.cluster.strictest_at(vnode).is_strict();
-            let records = flush_vnode(&self.engine, keys, only, use_marker);
+            let records = flush_vnode(&self.engine, keys, only, uses_marker(vnode));
             let plan = plans.next().filter(|_| !records.ends.is_empty());
             waiting.extend(plan.map(|plan| (vnode, plan, records)));
         };
         // Move the runtime's other tasks to another thread meanwhile.
         block_in_place(|| {
-            all.prepare_flush(&self.engine.store, batch.now);
+            let marked = vnodes.iter().copied().filter(|&vnode| uses_marker(vnode));
+            VnodeSet::new(marked, self.engine.store.vnode_count())
+                .prepare_flush(&self.engine.store, batch.now);
             all.write_each(&self.engine.store, &self.local.exclusive_txn, batch.now, flush)
         });
         // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.

@@ -22,7 +22,7 @@ use kvorum_value::record::{self, LARGE_RECORD_SIZE, Record};
 use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use crate::request::offload::OFF_LOCK_ATTEMPTS;
-use crate::request::txn::sorted_vnodes;
+use crate::request::txn::{SHORT_COMMANDS_MAX, sorted_vnodes};
 
 /// Space for so many records of a transaction is reserved before any is known to be valid.
 const TXN_RECORDS_RESERVED: usize = 16;
@@ -361,6 +361,9 @@ impl ReplicaReceiver {
             }
             Ok(all)
         };
+        // As for a script, a waiter must not keep its thread's other tasks.
+        let may_hold_locks_long = records.len() > SHORT_COMMANDS_MAX || store.may_lack_memory();
+        let _running = may_hold_locks_long.then(|| store.enter_script());
         if prewritten.is_none()
             && let Some(mut txn) = store.write_set(&vnodes, &self.local.exclusive_txn, batch.now)
         {

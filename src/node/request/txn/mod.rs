@@ -698,15 +698,11 @@ impl TxnExecutor<'_, '_> {
         self.relief.get_or_insert_with(|| RuntimeRelief::after(delay).into()).poll();
     }
 
-    /// The same for work that ends by itself. The other thread may be stuck behind its locks, so it
-    /// spends at most a fifth of its time waiting for that one.
+    /// The same before a step that may be long.
     #[cold]
     fn relieve_runtime_between_steps(&mut self) {
-        let began = Instant::now();
-        self.relieve_runtime(RELIEF_DELAY);
-        if began.elapsed() > RELIEF_DELAY && !self.is_in_script {
-            self.relief = Some(RuntimeRelief::after(4 * began.elapsed()).into());
-        }
+        let relief = self.relief.get_or_insert_with(|| RuntimeRelief::after(RELIEF_DELAY).into());
+        if self.is_in_script { relief.poll() } else { relief.poll_with_backoff() }
     }
 
     /// The slot of a key, if it is among the first that the transaction has declared.
