@@ -143,6 +143,11 @@ impl UnsettledVnodes {
         self.vnodes[vnode.index()].load(Ordering::Acquire)
     }
 
+    /// Whether one of the first `count` vnodes is.
+    pub(crate) fn has_any_below(&self, count: u16) -> bool {
+        self.vnodes[..count.into()].iter().any(|vnode| vnode.load(Ordering::Acquire))
+    }
+
     /// See [`PendingSync::has_interrupted_repair`].
     pub(crate) fn has_interrupted_repair(&self) -> bool {
         self.has_interrupted_repair.load(Ordering::Acquire)

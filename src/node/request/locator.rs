@@ -123,10 +123,15 @@ impl KeyLocator {
     /// Whether this node certainly serves reads of every vnode, so that none needs a route.
     pub(super) fn has_all_keys(&self) -> bool {
         let routes = &self.cluster.routes;
-        routes.members() == 1
+        let are_alike = || {
+            self.cluster.layout() == Layout::Together
+                && routes.common_replica_set().is_some()
+                && !self.cluster.unsettled.has_any_below(routes.vnodes())
+        };
+        (routes.members() == 1 || are_alike())
             && !self.groups.is_any()
             && routes.vnodes() == routes.main_vnodes()
-            && self.serving_node(VnodeId(0), false).is_some()
+            && self.serving_node(VnodeId(0), false) == Some(routes.me())
     }
 
     /// [`Self::serving_node`] for many vnodes. Those of the main ring often have the same one.
