@@ -15,6 +15,7 @@ pub(crate) mod idle_gate;
 pub(super) mod keyspace_events;
 pub(crate) mod leader_session;
 pub mod options;
+mod owned_args;
 pub mod publish_batch;
 mod push_queue;
 pub mod receipt;
@@ -29,6 +30,8 @@ pub mod watched_keys;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
+
+use owned_args::OwnedArgs;
 
 use kvorum_base::id::{Slot, VnodeId};
 use kvorum_base::time::MonotonicMs;
@@ -97,8 +100,7 @@ pub struct ResolvedCommand<'a> {
 #[derive(Debug)]
 pub(super) struct OwnedRequest {
     pub(super) spec: &'static Spec,
-    /// Most arguments are short and stored inline.
-    pub(super) args: SmallVec<[SmallVec<[u8; 24]>; 3]>,
+    pub(super) args: OwnedArgs,
     pub(super) protocol: Protocol,
     database: Database,
     quorum_override: QuorumOverride,
@@ -111,7 +113,7 @@ impl OwnedRequest {
     pub(super) fn of(request: &Request<'_>) -> OwnedRequest {
         OwnedRequest {
             spec: request.spec,
-            args: request.args.iter().map(|arg| SmallVec::from_slice(arg)).collect(),
+            args: OwnedArgs::of(request.args),
             protocol: request.protocol,
             database: request.database,
             quorum_override: request.quorum_override,
@@ -123,7 +125,7 @@ impl OwnedRequest {
 
     /// Calls `act` with a borrowed view of the request.
     pub(super) fn with<T>(&self, act: impl FnOnce(&Request<'_>) -> T) -> T {
-        let args: SmallVec<[&[u8]; 8]> = self.args.iter().map(|arg| &arg[..]).collect();
+        let args: SmallVec<[&[u8]; 8]> = self.args.iter().collect();
         act(&Request {
             spec: self.spec,
             args: &args,

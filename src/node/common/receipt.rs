@@ -4,11 +4,9 @@
 //!  result:  size v │ reply │ (kind u8 │ size v │ channel │ size v │ payload) …
 //! ```
 
-use smallvec::SmallVec;
-
 use kvorum_base::wire::{Cursor, WireWrite};
 use kvorum_linear::receipts::{SessionId, put_receipt_head};
-use kvorum_storage::store::txn::TxnGuard;
+use kvorum_storage::store::txn::{ReceiptBytes, TxnGuard};
 
 use super::publish_batch::{ChannelKind, PendingMessage};
 use super::reply_queue::ReplyBytes;
@@ -37,20 +35,34 @@ impl SessionTag {
     /// Commits `txn`, together with the request's receipt if that needs one.
     #[inline(never)] // Common requests skip it.
     pub(crate) fn commit(&self, txn: &mut TxnGuard<'_>, reply: &[u8], messages: &[PendingMessage]) {
+        let mut receipt = ReceiptBytes::new();
+        self.put_receipt(&mut receipt, txn.size() > 0, reply, messages);
+        if !receipt.is_empty() {
+            txn.commit_with_receipt(&receipt);
+        }
+    }
+
+    /// Appends the request's receipt, if it needs one.
+    pub(crate) fn put_receipt(
+        &self,
+        out: &mut ReceiptBytes,
+        has_changes: bool,
+        reply: &[u8],
+        messages: &[PendingMessage],
+    ) {
         let size_of = |message: &PendingMessage| 1 + message.channel.len() + message.payload.len();
         let size = reply.len() + messages.iter().map(size_of).sum::<usize>();
-        let can_repeat = self.can_block && is_null_reply(reply)
-            || txn.size() == 0 && size > IDLE_RESULT_SIZE_MAX;
+        let can_repeat =
+            self.can_block && is_null_reply(reply) || !has_changes && size > IDLE_RESULT_SIZE_MAX;
         if can_repeat || !self.wants_receipt {
             return;
         }
-        let [mut result, mut receipt] = [(); 2].map(|()| SmallVec::<[u8; 64]>::new());
+        let mut result = ReceiptBytes::new();
         if size <= RESULT_SIZE_MAX {
             put_result(&mut result, reply, messages);
         }
-        put_receipt_head(&mut receipt, self.session, self.id, result.len());
-        receipt.put(&result);
-        txn.commit_with_receipt(&receipt);
+        put_receipt_head(out, self.session, self.id, result.len());
+        out.put(&result);
     }
 }
 

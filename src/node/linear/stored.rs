@@ -76,6 +76,22 @@ pub(super) fn last_kept_seal(log: &Log, keep: Keep) -> io::Result<Option<PlacedS
     Ok(None)
 }
 
+/// [`Log::scan_entries`] over all segments from `position` on.
+fn scan_from(
+    log: &Log,
+    position: LanePosition,
+    with_frames: bool,
+    mut visit: impl FnMut(EntryItem<'_>) -> io::Result<bool>,
+) -> io::Result<()> {
+    let later = log.segment_starts().into_iter().filter(|start| *start > position);
+    for start in [position].into_iter().chain(later) {
+        if !log.scan_entries(start, with_frames, &mut visit)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// The entries after a seal, until they have `size_max` bytes. Also returns the last one's end.
 pub(super) fn read_entries(
     log: &Log,
@@ -84,35 +100,29 @@ pub(super) fn read_entries(
 ) -> io::Result<(StoredEntries, LanePosition)> {
     let mut stored = StoredEntries { base, entries: Vec::new() };
     let (mut frames, mut size, mut last_end) = (BytesMut::new(), 0, position);
-    let later = log.segment_starts().into_iter().filter(|start| *start > position);
-    for start in [position].into_iter().chain(later) {
-        let has_more = log.scan_entries(start, true, |item| {
-            match item {
-                // Parts are copies, and would mix with those of the follower's own compaction.
-                EntryItem::Frame(FrameKind::State | FrameKind::Join, _, payload)
-                    if StatePart::is_one(payload) => {}
-                EntryItem::Receipts(_) => unreachable!("they are visited as a frame"),
-                EntryItem::Frame(kind, vnode, payload) => {
-                    frame::append(&mut frames, kind, vnode, |out| out.extend_from_slice(payload));
-                }
-                EntryItem::Seal(bytes, end) => {
-                    let (seal, frames) = (decode_seal(bytes)?, std::mem::take(&mut frames));
-                    last_end = end;
-                    // Only copies precede a repeated seal.
-                    if seal.id.index == stored.last().id.index.next() {
-                        size += frames.len() + bytes.len();
-                        stored.entries.push((seal, frames));
-                    } else if seal.id != stored.last().id {
-                        return Err(io::Error::new(ErrorKind::InvalidData, "an entry is missing"));
-                    }
+    scan_from(log, position, true, |item| {
+        match item {
+            // Parts are copies, and would mix with those of the follower's own compaction.
+            EntryItem::Frame(FrameKind::State | FrameKind::Join, _, payload)
+                if StatePart::is_one(payload) => {}
+            EntryItem::Receipts(_) => unreachable!("they are visited as a frame"),
+            EntryItem::Frame(kind, vnode, payload) => {
+                frame::append(&mut frames, kind, vnode, |out| out.extend_from_slice(payload));
+            }
+            EntryItem::Seal(bytes, end) => {
+                let (seal, frames) = (decode_seal(bytes)?, std::mem::take(&mut frames));
+                last_end = end;
+                // Only copies precede a repeated seal.
+                if seal.id.index == stored.last().id.index.next() {
+                    size += frames.len() + bytes.len();
+                    stored.entries.push((seal, frames));
+                } else if seal.id != stored.last().id {
+                    return Err(io::Error::new(ErrorKind::InvalidData, "an entry is missing"));
                 }
             }
-            Ok(size < size_max)
-        })?;
-        if !has_more {
-            break;
         }
-    }
+        Ok(size < size_max)
+    })?;
     Ok((stored, last_end))
 }
 
@@ -129,12 +139,8 @@ pub(super) fn read_receipts(
         return Ok(None);
     };
     let mut scan = ReceiptScan::new(query, base.id, until);
-    let later = log.segment_starts().into_iter().filter(|start| *start > position);
-    for start in [position].into_iter().chain(later) {
-        if scan.is_complete() {
-            break;
-        }
-        log.scan_entries(start, false, |item| {
+    if !scan.is_complete() {
+        scan_from(log, position, false, |item| {
             let added = match item {
                 EntryItem::Receipts(receipts) => scan.on_receipts(receipts),
                 EntryItem::Seal(bytes, _) => scan.on_seal(decode_seal(bytes)?.id),

@@ -471,8 +471,8 @@ impl Inflight {
     pub(crate) fn pin_argument(&self, id: u64, index: usize, value: &[u8]) {
         let mut forwards = self.forwards.lock();
         let remote = forwards.find(SlabKey::of_forward(id)).and_then(|it| it.remote_block.as_mut());
-        if let Some(argument) = remote.and_then(|remote| remote.request.args.get_mut(index)) {
-            *argument = value.into();
+        if let Some(remote) = remote {
+            remote.request.args.replace(index, value);
         }
     }
 

@@ -39,6 +39,7 @@ use kvorum_peer::message::{ForwardMode, ForwardOptions, FwdStatus, Message};
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::scanner::{RequestLimits, RequestScanner};
 use kvorum_ring::database::Database;
+use kvorum_ring::slot::slot_of;
 
 use super::Executor;
 use super::blocking::FOREVER;
@@ -395,7 +396,9 @@ impl Executor {
                 wants_receipt,
                 can_block: request.can_block(),
             });
-            let request = &Request { session_tag: tag.as_ref(), ..*request };
+            let slot =
+                request.args.get(1).filter(|_| request.spec.is_key_first).map(|key| slot_of(key));
+            let request = &Request { slot, session_tag: tag.as_ref(), ..*request };
             batch.with_routing_deadline(deadline, |batch| {
                 self.dispatch_forward(batch, permits, forward, request, out, run_admin)
             })
@@ -427,8 +430,12 @@ impl Executor {
             };
             return self.local.run_timed(batch, Some(&origin), request, execute);
         }
-        let of_first_key =
-            || request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key));
+        let of_first_key = || {
+            request
+                .args
+                .get(request.first_key())
+                .map(|key| self.cluster.locate(key, request.slot).vnode)
+        };
         let vnode = match request.spec.run {
             ExecKind::Slot(_) => of_first_key(),
             ExecKind::PerKey { .. } if mode.is_part || request.is_multi_key() => of_first_key(),

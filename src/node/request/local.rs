@@ -94,9 +94,6 @@ impl LocalExecutor {
         }
         match task.request.spec.run {
             ExecKind::Atomic(_) => self.run_txn(batch, task.request, out),
-            _ if task.request.session_tag.is_some_and(|tag| tag.wants_receipt) => {
-                self.write_with_receipt(batch, task, out)
-            }
             _ if task.request.is_multi_key() => {
                 MultiKeyCommand::with(self, task.request, |command| command.run(batch, out))
             }

@@ -7,7 +7,8 @@ use crate::common::batch::{Batch, CommandRecords};
 use crate::common::blocked_clients::BlockedClients;
 use crate::common::expired_events::ExpiredEvents;
 use crate::common::keyspace_events::KeyspaceEvents;
-use crate::common::{ColdKeys, VnodeRequest, locked_out};
+use crate::common::receipt::SessionTag;
+use crate::common::{ColdKeys, Request, VnodeRequest, locked_out};
 use kvorum_base::id::{Actor, VnodeId};
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
@@ -17,7 +18,7 @@ use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_resp::reply::Reply;
 use kvorum_storage::store::off_lock_write::KeySnapshot;
-use kvorum_storage::store::txn::TxnGuard;
+use kvorum_storage::store::txn::{TxnGuard, stage_changes};
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::apply::ApplyError;
 use kvorum_value::entry::Entry;
@@ -62,6 +63,23 @@ impl WriteContext<'_> {
             return Ok(());
         }
         self.run_handler(keys, (spec, args), (now, random), out)
+    }
+
+    /// The same for a request of a session, whose frames and receipt are logged together.
+    #[inline(never)] // Common requests skip it.
+    fn run_with_receipt(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        (request, tag): (&Request<'_>, &SessionTag),
+        clock: (UnixMs, &mut fastrand::Rng),
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        let mark = out.bytes.len();
+        stage_changes(keys, |keys, staged, receipt| {
+            self.run(keys, (request.spec, request.args), clock, out)?;
+            tag.put_receipt(receipt, staged.size() > 0, &out.bytes[mark..], &[]);
+            Ok(())
+        })
     }
 
     #[inline(never)] // One copy for several hot callers.
@@ -265,31 +283,14 @@ impl LocalExecutor {
         write.actor = self.actor_of(request.spec);
         self.engine.store.write_unless_busy(vnode, batch.now, locked_out, |keys| {
             self.require_unlocked(|| wanted_slots(request))?;
-            write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)
+            let clock = (batch.now, &mut batch.random);
+            match request.session_tag {
+                None => write.run(keys, (request.spec, request.args), clock, out),
+                Some(tag) => write.run_with_receipt(keys, (request, tag), clock, out),
+            }
         })?;
         self.signal_changes(batch);
         self.engine.require_commit(batch, vnode);
-        Ok(())
-    }
-
-    /// The same as a transaction, so that its frames and its receipt are logged together.
-    pub(super) fn write_with_receipt(
-        &self,
-        batch: &mut Batch,
-        VnodeRequest { request, vnode }: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-    ) -> Result<(), ColdKeys> {
-        batch.records.clear();
-        let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
-        let Some(mut txn) = self.engine.store.txn_unless_busy(&[vnode], batch.now) else {
-            return locked_out();
-        };
-        self.require_unlocked(|| wanted_slots(request))?;
-        let (keys, mark) = (&mut txn.write_vnode(vnode).expect("it is locked"), out.bytes.len());
-        write.run(keys, (request.spec, request.args), (batch.now, &mut batch.random), out)?;
-        request.session_tag.inspect(|tag| tag.commit(&mut txn, &out.bytes[mark..], &[]));
-        drop(txn);
-        self.signal_changes(batch);
         Ok(())
     }
 

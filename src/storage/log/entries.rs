@@ -61,7 +61,8 @@ fn append_receipts(buffer: &mut LaneBuffer, next_size: u32) {
     if buffer.receipts.is_empty() || open_size(buffer) == 0 {
         return;
     }
-    let (receipts, mut size) = (std::mem::take(&mut buffer.receipts), 0);
+    let next = Vec::with_capacity((2 * buffer.receipts.len()).min(IDLE_RECEIPTS_SIZE_MAX));
+    let (receipts, mut size) = (std::mem::replace(&mut buffer.receipts, next), 0);
     buffer.append(next_size, |out| {
         size = frame::append(out, FrameKind::Mark, VnodeId(0), |out| {
             out.put_u8(RECEIPTS);
@@ -74,6 +75,9 @@ fn append_receipts(buffer: &mut LaneBuffer, next_size: u32) {
 
 /// Adds the receipt of a command that has changed nothing. It may be dropped.
 pub(crate) fn add_idle_receipt(log: &Log, receipt: &[u8]) {
+    if receipt.is_empty() {
+        return;
+    }
     let mut buffer = log.only_lane().buffer.lock();
     if open_size(&buffer) == 0 && buffer.receipts.len() > IDLE_RECEIPTS_SIZE_MAX {
         buffer.receipts.clear();

@@ -51,7 +51,7 @@ const PREWRITTEN_POSITION: LogPosition = LogPosition { segment: STAGED_SEGMENT, 
 
 /// Frames that wait for their transaction to commit.
 #[derive(Debug, Default)]
-pub(super) struct StagedFrames {
+pub struct StagedFrames {
     frames: RefCell<BytesMut>,
     /// Whether the commit can take a prewritten frame.
     can_prewrite: bool,
@@ -90,7 +90,8 @@ impl StagedFrames {
         self.is_multi || self.size() > 0
     }
 
-    fn size(&self) -> usize {
+    /// Their bytes.
+    pub fn size(&self) -> usize {
         self.frames.borrow().len() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
     }
 
@@ -414,7 +415,7 @@ impl<'a> TxnGuard<'a> {
             self.relocate(vnode, &key, PREWRITTEN_POSITION, position);
             return following;
         }
-        append_atomically(log, vnodes, frames)
+        if frames.is_empty() { LogPosition::default() } else { log.append_txn(vnodes, frames, &[]) }
     }
 
     /// Appends the staged frames to the log, and gives the keys their final positions.
@@ -433,20 +434,17 @@ impl<'a> TxnGuard<'a> {
         };
         for (from, header, frame) in frames_of(&frames) {
             let locked = find_locked(&mut self.locked, header.vnode);
-            let (locked, payload) =
-                (locked.expect("a changed vnode is locked"), &frame[HEADER_SIZE..]);
+            let locked = locked.expect("a changed vnode is locked");
             let state = locked.state(self.store);
             if unlikely!(state.cleared_at.segment == STAGED_SEGMENT) {
                 state.cleared_at = positions.resolve(state.cleared_at.offset);
             }
-            // No block points to a fragment.
-            if !is_fragment(payload)
-                && let Ok(key) = decode_key(payload)
-            {
-                let (hash, to) = (self.store.seed().hash_key(key), positions.resolve(from));
-                let staged_at = LogPosition { segment: STAGED_SEGMENT, offset: from };
-                relocate_block(&mut locked.table.table_mut(), hash, key, staged_at, to);
-            }
+            relocate_staged(
+                self.store,
+                &mut locked.table.table_mut(),
+                (from, frame),
+                positions.resolve(from),
+            );
         }
     }
 
@@ -495,40 +493,67 @@ impl<'a> TxnGuard<'a> {
 impl VnodeWrite<'_> {
     /// Makes several changes to this vnode so that a crash leaves all of them or none.
     pub fn atomically<T>(&mut self, act: impl FnOnce(&mut VnodeWrite<'_>) -> T) -> T {
-        let Some(log) = self.journal.log().filter(|_| self.journal.staged.is_none()) else {
-            return act(self);
-        };
-        let staged = StagedFrames::default();
-        let done = act(&mut VnodeWrite {
-            last_accessed: Default::default(),
-            has_viewed_large: Default::default(),
-            table: self.table.reborrow(),
-            vnode: self.vnode,
-            journal: VnodeLog { staged: Some(&staged), ..self.journal },
-            ..*self
-        });
-        let frames = staged.frames.into_inner();
-        let positions = PositionMap::all(append_atomically(log, once(self.journal.vnode), &frames));
-        for (from, _, frame) in frames_of(&frames) {
-            if let Ok(key) = decode_key(&frame[HEADER_SIZE..]) {
-                let (hash, staged_at) = (
-                    self.store.seed().hash_key(key),
-                    LogPosition { segment: STAGED_SEGMENT, offset: from },
-                );
-                relocate_block(&mut self.table, hash, key, staged_at, positions.resolve(from));
-            }
+        match self.journal.log().is_some() && self.journal.staged.is_none() {
+            true => stage_changes(self, |keys, _, _| act(keys)),
+            false => act(self),
         }
-        done
     }
 }
 
-/// Appends frames of one lane atomically, and returns the position of the first.
-fn append_atomically(
-    log: &Log,
-    vnodes: impl Iterator<Item = VnodeId> + Clone,
-    frames: &[u8],
-) -> LogPosition {
-    if frames.is_empty() { LogPosition::default() } else { log.append_txn(vnodes, frames, &[]) }
+/// The encoded [receipt](crate::log::entries) of a command; empty if it has none.
+pub type ReceiptBytes = SmallVec<[u8; 64]>;
+
+/// Logs the changes that `act` makes to one vnode atomically, with the receipt that it writes.
+///
+/// # Panics
+/// If the store has no log, or within a transaction.
+#[inline]
+pub fn stage_changes<T>(
+    keys: &mut VnodeWrite<'_>,
+    act: impl FnOnce(&mut VnodeWrite<'_>, &StagedFrames, &mut ReceiptBytes) -> T,
+) -> T {
+    assert!(keys.journal.staged.is_none(), "transactions do not nest");
+    let (staged, mut receipt) = Default::default();
+    let staging = &mut VnodeWrite {
+        last_accessed: Default::default(),
+        has_viewed_large: Default::default(),
+        table: keys.table.reborrow(),
+        vnode: keys.vnode,
+        journal: VnodeLog { staged: Some(&staged), ..keys.journal },
+        ..*keys
+    };
+    let done = act(staging, &staged, &mut receipt);
+    commit_staged(keys, staged.frames.borrow().as_ref(), &receipt);
+    done
+}
+
+fn commit_staged(keys: &mut VnodeWrite<'_>, frames: &[u8], receipt: &[u8]) {
+    let log = keys.journal.log().expect("frames are staged only for a log");
+    if frames.is_empty() {
+        return add_idle_receipt(log, receipt);
+    }
+    let start = log.append_txn(once(keys.journal.vnode), frames, receipt);
+    for (offset, _, frame) in frames_of(frames) {
+        let to = LogPosition { offset: start.offset + offset, ..start };
+        relocate_staged(keys.store, &mut keys.table, (offset, frame), to);
+    }
+}
+
+/// Points the block of the frame that was staged at `offset` to `to`, if it still has that frame.
+fn relocate_staged(
+    store: &Store,
+    table: &mut TableMut<'_>,
+    (offset, frame): (u32, &[u8]),
+    to: LogPosition,
+) {
+    let payload = &frame[HEADER_SIZE..];
+    // No block points to a fragment.
+    if !is_fragment(payload)
+        && let Ok(key) = decode_key(payload)
+    {
+        let from = LogPosition { segment: STAGED_SEGMENT, offset };
+        relocate_block(table, store.seed().hash_key(key), key, from, to);
+    }
 }
 
 /// Points the block of `key` to `to` if its frame was at `from`.

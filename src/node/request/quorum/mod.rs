@@ -157,7 +157,7 @@ impl OperationRequest {
     pub(super) fn key(&self, index: u32) -> &[u8] {
         self.keys
             .get(index as usize)
-            .map_or(PROBE_KEY, |&position| &self.request.args[position as usize])
+            .map_or(PROBE_KEY, |&position| self.request.args.get(position as usize))
     }
 
     /// The vnode of a key.
