@@ -210,6 +210,12 @@ impl DirectoryCheck {
     fn review(&self) {
         let state = &self.engine.node_state;
         self.history.persist(state);
+        let uses_receipts = self.replication.member_without(Capability::Receipts).is_none();
+        if uses_receipts != state.uses_receipts()
+            && let Err(why) = state.record_receipts(uses_receipts)
+        {
+            debug!(%why, "cannot persist the members' capabilities; the next handshake tries again");
+        }
         if !self.cluster.peers().all(|peer| self.replication.is_linked(peer)) {
             return;
         }

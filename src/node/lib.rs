@@ -84,6 +84,7 @@ use kvorum_value::context_token::TokenSigner;
 use access::AccessControl;
 use cluster::Cluster;
 use cluster::apply_topology::peer_addresses;
+use cluster::capabilities::Capabilities;
 use cluster::disk_state::DiskStatus;
 use common::batch::{Batch, ReplyTo, take_once};
 use common::options::Options;
@@ -172,7 +173,9 @@ impl Node {
         let cluster = Arc::new(Cluster::new(&options, &engine.node_state, &metrics));
         cluster.mark_only_replicas(&engine);
         let timeout_ms = options.request_timeout_ms;
-        let replication = Replication::new(&cluster, options.stream_backlog, timeout_ms, &metrics);
+        let assumed = Capabilities::assumed_at_start(engine.node_state.uses_receipts());
+        let replication =
+            Replication::new(&cluster, options.stream_backlog, timeout_ms, assumed, &metrics);
         let replication = Arc::new(replication);
         let pubsub = Arc::new(PubSub::new(&cluster, &replication));
         let executor =

@@ -110,6 +110,11 @@ impl Capabilities {
     pub(crate) const ASSUMED: Capabilities =
         Capabilities::of(&[Capability::Databases, Capability::MultiKey]);
 
+    /// The same for a node that starts, and may remember that all members kept receipts.
+    pub(crate) fn assumed_at_start(had_receipts: bool) -> Capabilities {
+        Capabilities(Self::ASSUMED.0 | u64::from(had_receipts) << Capability::Receipts as u8)
+    }
+
     const fn of(list: &[Capability]) -> Capabilities {
         match list {
             [] => Capabilities(0),

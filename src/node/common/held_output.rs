@@ -213,9 +213,7 @@ impl WaitingQueue {
 
     /// Lets all requests wait until `deadline` at least.
     pub(crate) fn extend_deadlines(&self, deadline: MonotonicMs) {
-        for request in self.requests.lock().iter_mut() {
-            request.routing_deadline = request.routing_deadline.max(deadline);
-        }
+        extend_deadlines(&mut self.requests.lock(), deadline);
     }
 
     /// Returns requests that must wait longer to the front.
@@ -225,4 +223,9 @@ impl WaitingQueue {
         earlier.append(&mut requests);
         *requests = earlier;
     }
+}
+
+/// Lets `requests` wait until `deadline` at least.
+pub(crate) fn extend_deadlines(requests: &mut VecDeque<DeferredRequest>, deadline: MonotonicMs) {
+    requests.iter_mut().for_each(|it| it.routing_deadline = it.routing_deadline.max(deadline));
 }

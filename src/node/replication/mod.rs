@@ -72,7 +72,7 @@ struct PeerReplication {
 }
 
 impl PeerReplication {
-    fn new(bounds: BacklogLimits) -> PeerReplication {
+    fn new(bounds: BacklogLimits, assumed: Capabilities) -> PeerReplication {
         PeerReplication {
             outbox: RwLock::default(),
             stream: PeerStream::new(bounds),
@@ -81,7 +81,7 @@ impl PeerReplication {
             linked_at: Mutex::default(),
             resend: PendingResend::default(),
             announced: Mutex::default(),
-            capabilities: AtomicU64::new(Capabilities::ASSUMED.0),
+            capabilities: AtomicU64::new(assumed.0),
             rate_limiter: Arc::default(),
             drain_lock: tokio::sync::Mutex::default(),
             status_lock: Mutex::default(),
@@ -133,18 +133,19 @@ pub struct Replication {
 
 impl Replication {
     /// Creates the state with no links. `backlog` limits what is kept for a peer that does not
-    /// acknowledge.
+    /// acknowledge. A peer has the `assumed` capabilities until its first handshake.
     pub(super) fn new(
         cluster: &Arc<Cluster>,
         backlog: BacklogLimits,
         request_timeout_ms: u32,
+        assumed: Capabilities,
         metrics: &Arc<Metrics>,
     ) -> Replication {
         Replication {
             cluster: cluster.clone(),
             metrics: metrics.clone(),
             run: fastrand::u64(1..),
-            peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog)).collect(),
+            peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog, assumed)).collect(),
             backlog,
             maxmemory: AtomicU64::new(0),
             link_up_lock: Mutex::default(),

@@ -1,6 +1,7 @@
 //! The locks of the test binary. A simulated job that finds one taken sleeps and tries again,
 //! because its holder needs the same thread. Other threads wait as usual.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -21,6 +22,23 @@ const SLOW_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A minute, not counting the time for which the process is paused.
 const RETRIES_MAX: u32 = QUICK_RETRIES + 3_000;
+
+thread_local! {
+    static PREEMPTION_MAX: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// Runs `act` while jobs sometimes lose their core before a shared lock, for up to `pause_max`.
+pub fn with_preemption<T>(pause_max: Duration, act: impl FnOnce() -> T) -> T {
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            PREEMPTION_MAX.take();
+        }
+    }
+    let _reset = Reset;
+    PREEMPTION_MAX.set(pause_max);
+    act()
+}
 
 /// Repeats `attempt` until it succeeds, while other jobs run.
 pub fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
@@ -86,6 +104,9 @@ unsafe impl<L: RawRwLock> RawRwLock for Yielding<L> {
     type GuardMarker = GuardNoSend;
 
     fn lock_shared(&self) {
+        if !PREEMPTION_MAX.get().is_zero() && fastrand::u8(..16) == 0 {
+            thread::sleep(PREEMPTION_MAX.get().mul_f32(fastrand::f32()));
+        }
         if !self.0.try_lock_shared() {
             if_simulated!(retry(|| self.0.try_lock_shared().then_some(())));
             self.0.lock_shared();

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kvorum_runtime::simulator::locks::with_preemption;
+
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::simulation::shards::{self, ask, leaders, sharded, show};
@@ -178,6 +180,60 @@ fn delayed_write_is_neither_run_nor_passed_on() {
             assert_eq!(ask(&mut client, "GET key"), "2");
             assert_eq!(counts(&cluster, origin), [0, 1, 0]);
         }
+    });
+}
+
+/// The thread of a later write is preempted while the session of the first is decided.
+#[test]
+fn later_write_does_not_overtake_a_resent_one() {
+    simulate(|| {
+        let (cluster, _) = start(options(3, ""));
+        for round in 0..20 {
+            let leader = await_health(&cluster, &ALL);
+            let origin = others(leader)[0];
+            let mut clients = Vec::from_iter((0..40).map(|_| connect(&cluster, origin)));
+            let mut send_all = || {
+                (0..)
+                    .zip(&mut clients)
+                    .for_each(|(nth, it)| send(it, &format!("INCR {round}:{nth}")));
+                pause(1);
+            };
+            let mut operator = cluster.client(leader);
+            run(&cluster, origin, "INCR other");
+            cluster.stall(&[origin], &[leader]);
+            send_all();
+            run(&cluster, leader, "INCR other");
+            with_preemption(Duration::from_millis(200), send_all);
+            with_preemption(Duration::from_millis(10), || {
+                send(&mut operator, "KV.LINEAR TRANSFER");
+                for client in &mut clients {
+                    assert_eq!([receive(client), receive(client)], [":1", ":2"]);
+                }
+            });
+            cluster.heal();
+        }
+    });
+}
+
+#[test]
+fn write_is_recovered_although_a_member_is_absent_since_its_origin_has_started() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let [origin, absent] = others(leader);
+        [absent, origin].iter().for_each(|&node| cluster.kill(node));
+        cluster.restart(origin);
+        until("another node leads", WITHIN, || match await_leader(&cluster, &[leader, origin]) {
+            current if current == leader => Ok(()),
+            _ => Err(ask(&mut cluster.client(origin), "KV.LINEAR TRANSFER")),
+        });
+        let mut client = connect(&cluster, origin);
+        assert_eq!(ask(&mut client, "INCR key"), ":1");
+        cluster.stall(&[leader], &[origin]);
+        send(&mut client, "INCR key");
+        pause(20);
+        cluster.partition(&[leader], &[origin]);
+        cluster.heal();
+        assert_eq!(receive(&mut client), ":2");
     });
 }
 

@@ -189,6 +189,7 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
     let boot = Boot(state.boot.0.saturating_add(BOOT_GAP).min(u16::MAX - 1));
     NodeStateFile {
         uses_author_watermarks: state.uses_author_watermarks,
+        uses_receipts: state.uses_receipts,
         boot,
         starts: state.starts.clone(),
         clean: false,

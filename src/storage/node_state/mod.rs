@@ -173,6 +173,7 @@ impl NodeState {
             machine_boot_id: machine,
             layout: layout_made,
             uses_author_watermarks: before.as_ref().is_some_and(|old| old.uses_author_watermarks),
+            uses_receipts: before.as_ref().is_some_and(|old| old.uses_receipts),
             rotated_identity,
             stamp: Some(lock.stamp.clone()),
             lineage,
@@ -228,6 +229,19 @@ impl NodeState {
             true => self.incarnation().interim_actor(node),
             false => self.incarnation().lasting_actor(node),
         }
+    }
+
+    /// Whether all members kept receipts when they were last seen.
+    pub fn uses_receipts(&self) -> bool {
+        self.with_state(|state| state.uses_receipts)
+    }
+
+    /// Persists that.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn record_receipts(&self, uses_receipts: bool) -> io::Result<()> {
+        self.update(|state| state.uses_receipts = uses_receipts)
     }
 
     /// The directory's lineage.

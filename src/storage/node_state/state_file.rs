@@ -13,6 +13,7 @@
 //! damaged 17 233        vnodes that had corrupt records; only with `whole no`
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
 //! authors yes           all members support author watermarks; only once that is known
+//! receipts yes          all members kept receipts when last seen; only if so
 //! sole yes              a client has asked this directory for W=1; only if so
 //! partial yes           a repair has changed some keys and is not over; only if so
 //! remote yes            the same for a repair from another region
@@ -68,6 +69,8 @@ pub struct NodeStateFile {
     pub absent_peers: AbsentPeers,
     /// Whether all members have been seen to support author watermarks.
     pub uses_author_watermarks: bool,
+    /// Whether all members kept the receipts of `linear` writes when they were last seen.
+    pub uses_receipts: bool,
     /// The machine's boot id when recovery last completed; empty if unknown.
     pub machine_boot_id: String,
     /// The directory's layout; `None` in format 1.
@@ -118,6 +121,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         layout,
         rotated_identity,
         uses_author_watermarks,
+        uses_receipts,
         stamp,
         lineage,
         forked_at,
@@ -149,6 +153,9 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     }
     if partial_repair.is_remote {
         text += "remote yes\n";
+    }
+    if *uses_receipts {
+        text += "receipts yes\n";
     }
     if *passes_actor_on {
         text += "heir yes\n";
@@ -193,6 +200,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             layout,
             rotated_identity,
             uses_author_watermarks: false,
+            uses_receipts: false,
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
@@ -240,6 +248,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         damaged,
         absent_peers: AbsentPeers::parse(value)?,
         uses_author_watermarks: flag("authors") == Some(true),
+        uses_receipts: flag("receipts") == Some(true),
         machine_boot_id: value("machine")?.to_owned(),
         layout: Some(layout),
         rotated_identity,
@@ -283,6 +292,7 @@ mod tests {
     fn format_is_stable_and_round_trips() {
         let state = NodeStateFile {
             uses_author_watermarks: false,
+            uses_receipts: false,
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,

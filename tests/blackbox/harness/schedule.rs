@@ -231,7 +231,14 @@ impl Schedule {
         self.rounds += 1;
         let faults = match nodes.next_to_upgrade() {
             Some(_) => vec![Upgrade],
-            None if nodes.is_upgrading() => vec![RequireEncryption],
+            None if nodes.is_upgrading() => {
+                // The upgrade takes all the time of a run, which would leave none for these.
+                let changes = MEMBERSHIP.into_iter().filter(|fault| self.kinds.contains(fault));
+                let change = self.rng.choice(Vec::from_iter(changes));
+                self.deck.extend(change);
+                self.rounds_due += usize::from(change.is_some());
+                vec![RequireEncryption]
+            }
             None => self.draw_faults(nodes.ids().len()),
         };
         let joiner = matches!(faults[..], [Join | Replace, ..]).then(|| nodes.reserve());

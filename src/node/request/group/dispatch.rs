@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
+use crate::common::held_output::extend_deadlines;
 use crate::common::receipt::SESSION_REQUEST;
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::{DeferredRequest, Progress, Request, RequestOutcome, reply_error};
@@ -42,9 +43,7 @@ impl Router {
         out: &mut Reply,
         take: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        if !group.queue.is_active()
-            && let Some(outcome) = self.dispatch_to_leader(batch, group, request, out, take)
-        {
+        if let Some(outcome) = self.dispatch_to_leader(batch, group, request, false, out, take) {
             return outcome;
         }
         let reply_to = take();
@@ -57,21 +56,29 @@ impl Router {
         RequestOutcome::Pending(progress)
     }
 
-    /// Runs, forwards or rejects a request. `None` if it must wait.
+    /// Runs, forwards or rejects a request. `None` if it must wait. `is_first`: it is the head of
+    /// the group's queue.
     fn dispatch_to_leader(
         &self,
         batch: &mut Batch,
         group: &LinearGroup,
         request: &Request<'_>,
+        is_first: bool,
         out: &mut Reply,
         take: TakeReplyTo<'_>,
     ) -> Option<RequestOutcome> {
         let (route, scheduler) = group.state.read().clone();
+        // Checked after the session, which puts its requests in the queue before it is removed.
+        let is_behind_queue = || !is_first && group.queue.is_active();
         match route {
             GroupRoute::Forward(_) | GroupRoute::Down if request.session_tag.is_some() => {
                 Some(RequestOutcome::Replied(FwdStatus::Unserved))
             }
-            GroupRoute::Serve | GroupRoute::Down if group.is_deciding(route) => None,
+            GroupRoute::Serve | GroupRoute::Down
+                if group.is_deciding(route) || is_behind_queue() =>
+            {
+                None
+            }
             GroupRoute::Serve => scheduler?.execute_as_leader(batch, request, out, take),
             GroupRoute::Wait => None,
             GroupRoute::Down => {
@@ -81,7 +88,10 @@ impl Router {
             }
             GroupRoute::Forward(leader) => {
                 let peer = self.cluster.routes.index(leader)?;
-                let session = self.forwarder.join_session(group, (leader, peer))?;
+                let session = self
+                    .forwarder
+                    .join_session(group, (leader, peer))
+                    .filter(|_| !is_behind_queue())?;
                 let reply_to = take();
                 if reply_to.peer().is_some() && request.can_block() {
                     // The client's node owns the timeout, so it must know where the request waits.
@@ -111,7 +121,7 @@ impl Router {
         let is_late =
             waiting.routing_deadline <= batch.monotonic && !group.is_deciding(group.route());
         waiting.resume(&self.local, batch, &mut |batch, request, out, take| {
-            let outcome = self.dispatch_to_leader(batch, group, request, out, take);
+            let outcome = self.dispatch_to_leader(batch, group, request, true, out, take);
             outcome.or_else(|| is_late.then(|| reply_error(out, NOT_SERVING)))
         })
     }
@@ -193,10 +203,7 @@ impl Executor {
                     let _ = self.commit_batch(batch).await;
                     yield_now().await;
                     self.begin(batch);
-                    let deadline = self.local.deadline(batch, 0);
-                    for next in &mut waiting {
-                        next.routing_deadline = next.routing_deadline.max(deadline);
-                    }
+                    extend_deadlines(&mut waiting, self.local.deadline(batch, 0));
                 }
             }
             // On failure, the requests are answered at their deadlines.

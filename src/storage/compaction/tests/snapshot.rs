@@ -42,6 +42,7 @@ fn node_state_file() -> NodeStateFile {
         stamp: None,
         lineage: Default::default(),
         uses_author_watermarks: true,
+        uses_receipts: true,
         boot: Boot(7),
         starts: StartHistory::with_nonces(1, [10, 20, 30]),
         clean: true,
