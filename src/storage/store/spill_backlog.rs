@@ -20,6 +20,9 @@ const STORE_SIZE_MIN: usize = 4 << 20;
 const STEP_BUCKETS: usize = 1_024;
 const STEP_BYTES: usize = 512 << 10;
 
+/// A cache spills only after so many calls in which eviction has freed nothing.
+const EVICTION_WAITS_MAX: usize = 20;
+
 /// The state of a store's backlog.
 #[derive(Debug, Default)]
 pub struct SpillBacklog {
@@ -27,6 +30,7 @@ pub struct SpillBacklog {
     level: AtomicUsize,
     /// The steps since the last one that found anything.
     futile_steps: AtomicUsize,
+    eviction_waits: AtomicUsize,
 }
 
 impl SpillBacklog {
@@ -38,13 +42,14 @@ impl SpillBacklog {
     pub fn begin(store: &Store) {
         if store.used() >= STORE_SIZE_MIN {
             store.sweep.backlog.futile_steps.store(0, Ordering::Relaxed);
+            store.sweep.backlog.eviction_waits.store(0, Ordering::Relaxed);
             store.sweep.backlog.level.store(store.used(), Ordering::Relaxed);
         }
     }
 
-    /// Spills a part of the backlog. Returns `false` if there is none.
+    /// Spills a part of the backlog. Returns `false` if there is nothing to do for now.
     pub fn step(store: &Store) -> bool {
-        let SpillBacklog { level, futile_steps } = &store.sweep.backlog;
+        let SpillBacklog { level, futile_steps, eviction_waits } = &store.sweep.backlog;
         let Some(log) = store.log().filter(|_| store.sweep.backlog.level() > 0) else {
             return false;
         };
@@ -52,11 +57,21 @@ impl SpillBacklog {
         let steps_per_turn = store.table_memory() / size_of::<Block>() / STEP_BUCKETS;
         if !store.sweep.can_spill()
             || used <= target + slack
-            || futile_steps.fetch_add(1, Ordering::Relaxed) > 2 * steps_per_turn + 1
+            || futile_steps.load(Ordering::Relaxed) > 2 * steps_per_turn + 1
         {
             level.store(0, Ordering::Relaxed);
             return false;
         }
+        if level.fetch_min(used, Ordering::Relaxed) > used {
+            eviction_waits.store(0, Ordering::Relaxed);
+        }
+        // Copies of values that are about to be evicted would only delay the log's commits.
+        if store.eviction.replaces_spilling()
+            && eviction_waits.fetch_add(1, Ordering::Relaxed) < EVICTION_WAITS_MAX
+        {
+            return false;
+        }
+        futile_steps.fetch_add(1, Ordering::Relaxed);
         let target = target.max(used.saturating_sub(STEP_BYTES));
         if sweep_down_to(store, target, STEP_BUCKETS, UnixMs(0)).is_some_and(|found| found > 0) {
             futile_steps.store(0, Ordering::Relaxed);

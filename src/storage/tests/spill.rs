@@ -720,6 +720,9 @@ fn excess_of_a_lowered_budget_is_spilled_in_steps_and_not_by_requests() {
     store.set_budget(4 << 20);
     SpillBacklog::begin(&store);
     let take_scanned = || store.sweep.scanned.swap(0, Ordering::Relaxed);
+    store.set_eviction_limit(Some(EvictionLimit { memory: 4 << 20, spills: false, log_excess: 0 }));
+    assert!(!SpillBacklog::step(&store) && take_scanned() == 0, "a cache evicts first");
+    store.set_eviction_limit(None);
     while SpillBacklog::step(&store) {
         assert!(take_scanned() <= 1_024);
         store.spill_if_needed(NOW);
