@@ -17,6 +17,8 @@ use crate::log::position::LogPosition;
 use crate::store::accounting::BlockStats;
 use crate::store::block::{Block, Encoding};
 use crate::store::cold_read::ColdRecord;
+use crate::store::large_change::replay_large;
+use crate::store::packed_change::replay_packed;
 use crate::store::state_parts::StateOrigin;
 use crate::store::vnode_read::fits_frame;
 use crate::store::vnode_write::VnodeWrite;
@@ -25,6 +27,9 @@ use kvorum_value::entry::Entry;
 use kvorum_value::plain_string::PlainString;
 use kvorum_value::record::{self, Record, encode_entry, encode_entry_bytes, encode_plain};
 use kvorum_value::state_part::StatePart;
+
+/// Enough for most small entries, in bytes.
+const ENCODED_SIZE_INITIAL: usize = 1 << 10;
 
 /// A frame about one key that may be live: a State or a Join.
 #[derive(Clone, Copy, Debug)]
@@ -120,6 +125,14 @@ impl VnodeWrite<'_> {
             return Err(WireError::Malformed("part"));
         }
         let hash = self.seed().hash_key(key);
+        if let Some(dot) = record.delta_dot()
+            && (replay_packed(self, (hash, key), dot, &record)
+                || replay_large(self, (hash, key), dot, &record))
+        {
+            return Ok(());
+        }
+        #[cfg(test)]
+        crate::store::tests::in_place::HAS_DECODED.set(true);
         let found = self.find(hash, key);
         if found.is_none() && !self.vnode.may_lack_base && !self.vnode.lacks_frames {
             self.vnode.hlc = self.vnode.hlc.max(record.hlc_max());
@@ -164,7 +177,7 @@ impl VnodeWrite<'_> {
         if entry.is_large() {
             return self.store_large(hash, key, entry, base, whole);
         }
-        let mut encoded = Vec::new();
+        let mut encoded = Vec::with_capacity(ENCODED_SIZE_INITIAL);
         entry.encode(&mut encoded);
         self.store_entry(hash, key, &entry, &encoded, base, whole);
     }

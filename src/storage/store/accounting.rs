@@ -3,9 +3,10 @@
 use crate::log::frame::HEADER_SIZE;
 use kvorum_anti_entropy::merkle::bucket_of;
 use kvorum_base::hash::{Digest, HashSeed};
-use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_ring::database::{Database, flush_marker_scope};
 use kvorum_value::entry::Entry;
+use kvorum_value::packed_entry::PackedEntry;
 use kvorum_value::packed_value::decode_tombstone;
 use kvorum_value::plain_string::PlainString;
 use kvorum_value::record::{encoded_size, plain_size};
@@ -14,6 +15,7 @@ use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::{BlockOverhead, Footprint};
 use super::gc_watermark::SLICE_MS;
 use super::vnode_write::VnodeWrite;
+use super::{Store, VnodeState};
 
 /// A block's contribution to its vnode's Merkle tree, counters and indexes.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -180,6 +182,28 @@ impl BlockStats {
             cold: false,
             has_history: flush_marker_scope(key).is_some(),
             last_writes: LastWrites::One(plain.dot),
+        }
+    }
+
+    /// The statistics of a block that is removed or replaced. A single node does not hash it.
+    #[inline]
+    pub(super) fn of_replaced(
+        store: &Store,
+        vnode: &mut VnodeState,
+        hash: u64,
+        block: &Block,
+    ) -> BlockStats {
+        match block.packed().filter(|_| store.is_single_node()) {
+            Some((bytes, _)) => BlockStats {
+                digest: vnode.defer_digest(hash, Hlc::ZERO),
+                size: block.footprint(),
+                ..BlockStats::of_packed(
+                    block.key(),
+                    bytes.len(),
+                    PackedEntry::new(bytes).expire_at(),
+                )
+            },
+            None => BlockStats::of(store.seed(), hash, block),
         }
     }
 

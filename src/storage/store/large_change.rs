@@ -36,7 +36,7 @@ pub(super) fn edit_large(
     let accepts = |entry: &Entry, until| Editor::changes_one_of_many(entry, edits, until);
     let applied = change_element(keys, (hash, key), dot, accepts, |entry| {
         with_editor(|editor| editor.apply(entry, change, dot, Some((key, &mut *out))))?;
-        Ok(&out[start..])
+        Ok(Some(&out[start..]))
     });
     if is_only_replica {
         out.truncate(start);
@@ -55,19 +55,32 @@ pub(super) fn merge_large(
 ) -> bool {
     let Record::Compact(delta) = record else { return false };
     let accepts = |entry: &Entry, until| delta.changes_one_of_many(entry, until);
-    let merge = |entry: &mut Entry| delta.replace_element(entry).then_some(bytes).ok_or(());
+    let merge = |entry: &mut Entry| delta.replace_element(entry).then_some(Some(bytes)).ok_or(());
     change_element(keys, key, dot, accepts, merge) == Some(Ok(()))
 }
 
-/// `accepts` also gets the [horizon](VnodeWrite::expiry_horizon). `change` returns its record, or
-/// changes no element.
+/// Applies the write `dot` from a Join frame. Returns `false` if nothing was done.
+pub(crate) fn replay_large(
+    keys: &mut VnodeWrite<'_>,
+    key: (u64, &[u8]),
+    dot: Dot,
+    record: &Record<'_>,
+) -> bool {
+    let Record::Compact(delta) = record else { return false };
+    let accepts = |entry: &Entry, until| delta.changes_one_of_many(entry, until);
+    let merge = |entry: &mut Entry| delta.replace_element(entry).then_some(None).ok_or(());
+    change_element(keys, key, dot, accepts, merge) == Some(Ok(()))
+}
+
+/// `accepts` also gets the [horizon](VnodeWrite::expiry_horizon). `change` returns the record to
+/// log, if any, or fails and changes no element.
 #[inline(always)]
 fn change_element<'r, E>(
     keys: &mut VnodeWrite<'_>,
     (hash, key): (u64, &[u8]),
     dot: Dot,
     accepts: impl FnOnce(&Entry, UnixMs) -> bool,
-    change: impl FnOnce(&mut Entry) -> Result<&'r [u8], E>,
+    change: impl FnOnce(&mut Entry) -> Result<Option<&'r [u8]>, E>,
 ) -> Option<Result<(), E>> {
     let (seed, hashes) = (keys.seed(), !keys.store.is_single_node());
     let horizon = keys.expiry_horizon();
@@ -91,16 +104,22 @@ fn change_element<'r, E>(
     let digest = hashes.then(|| digest.minus(old_digest));
     let change = ElementChange { dot, digest, len: (old_len, len), size: (old_size, size) };
     keys.reaccount_elements((hash, key), &change);
-    Some(record.map(|record| match is_large && record.len() < encoded_size(key.len(), len) {
-        true => _ = keys.journal.append_bytes(FrameKind::Join, record),
-        false => store_shrunk(keys, hash, key, record),
+    Some(record.map(|record| match record {
+        Some(record) if is_large && record.len() < encoded_size(key.len(), len) => {
+            keys.journal.append_bytes(FrameKind::Join, record);
+        }
+        None if is_large => {}
+        _ => store_shrunk(keys, hash, key, record),
     }))
 }
 
 /// Logs and stores an entry that may need another form or a State frame after `record`.
 #[cold]
-fn store_shrunk(keys: &mut VnodeWrite<'_>, hash: u64, key: &[u8], record: &[u8]) {
+fn store_shrunk(keys: &mut VnodeWrite<'_>, hash: u64, key: &[u8], record: Option<&[u8]>) {
     let base = keys.find(hash, key).and_then(Block::position);
     let entry = keys.take_entry(hash, key);
-    keys.log_and_store(hash, key, entry, base, LoggableRecord::Delta(record));
+    match record {
+        Some(record) => keys.log_and_store(hash, key, entry, base, LoggableRecord::Delta(record)),
+        None => keys.replay_entry(hash, key, entry, base.unwrap_or_default(), false),
+    }
 }

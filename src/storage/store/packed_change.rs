@@ -39,7 +39,7 @@ impl VnodeWrite<'_> {
     ) -> bool {
         let (is_only_replica, now, start) = (self.vnode.is_only_replica, self.now, out.len());
         let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
-        let applied = self.change_packed((hash, key), dot, |value, write, buffers| {
+        let applied = self.change_packed((hash, key), dot, false, |value, write, buffers| {
             let is_logged_whole = is_only_replica && value.is_within(added + FRAGMENT_OVERHEAD);
             let record = (!is_logged_whole).then_some(&mut *out);
             Some((value.apply(write, (change, now), record, buffers)?, &out[start..]))
@@ -58,18 +58,20 @@ impl VnodeWrite<'_> {
         record: &Record<'_>,
         bytes: &[u8],
     ) -> bool {
-        let merged = self.change_packed(key, dot, |value, write, buffers| {
+        let merged = self.change_packed(key, dot, false, |value, write, buffers| {
             Some((value.merge(write, record, buffers)?, bytes))
         });
         merged.is_some()
     }
 
-    /// `change` also returns its record; an empty one stands for the full state.
+    /// `change` also returns its record; an empty one stands for the full state. `is_logged`: the log
+    /// has it already, as a Join frame.
     #[inline(always)]
     fn change_packed<'r>(
         &mut self,
         (hash, key): (u64, &[u8]),
         dot: Dot,
+        is_logged: bool,
         change: impl for<'b> FnOnce(
             &PackedValue<'_>,
             &PackedWrite<'_>,
@@ -101,6 +103,9 @@ impl VnodeWrite<'_> {
             let old_meta = value.meta();
             let (changed, record) = change(&value, &PackedWrite::new(key, dot, hashing), buffers)?;
             let PackedChange { entry, dot, digest, meta, has_history } = changed;
+            if is_logged && (meta.is_none() || base.is_none()) {
+                return None;
+            }
             if meta.is_none() && self.vnode.is_only_replica {
                 self.vnode.hlc = self.vnode.hlc.max(dot.hlc);
                 self.delete_without_tombstone(hash, key, || decoded(entry));
@@ -108,7 +113,8 @@ impl VnodeWrite<'_> {
             }
 
             let is_shorter = (1..encoded_size(key.len(), entry.len())).contains(&record.len());
-            let frame = match base.filter(|_| is_shorter) {
+            let frame = match base.filter(|_| is_shorter || is_logged) {
+                Some(base) if is_logged => (base, false),
                 Some(base) => {
                     self.journal.append_bytes(FrameKind::Join, record);
                     (base, false)
@@ -164,6 +170,19 @@ impl VnodeWrite<'_> {
         self.vnode.hlc = self.vnode.hlc.max(dot.hlc);
         self.reaccount(hash, &old, &new);
     }
+}
+
+/// Applies the write `dot` from a Join frame. Returns `false` if nothing was done.
+pub(crate) fn replay_packed(
+    keys: &mut VnodeWrite<'_>,
+    key: (u64, &[u8]),
+    dot: Dot,
+    record: &Record<'_>,
+) -> bool {
+    let merged = keys.change_packed(key, dot, true, |value, write, buffers| {
+        Some((value.merge(write, record, buffers)?, &[]))
+    });
+    merged.is_some()
 }
 
 /// Appends the State frame of an encoded entry.

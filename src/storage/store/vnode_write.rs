@@ -38,7 +38,6 @@ use kvorum_value::editor::Editor;
 use kvorum_value::entry::Entry;
 use kvorum_value::gc::RecordCoverage;
 use kvorum_value::mutation::{Amount, EditBatch, Expire, Mutation};
-use kvorum_value::packed_entry::PackedEntry;
 use kvorum_value::plain_string::{PlainString, expire_after, write_count_after_set};
 use kvorum_value::record::{LARGE_RECORD_SIZE, encode_delta, encode_full_state, encode_plain};
 use kvorum_value::view::{ColdMisses, KeyReader, KeyView};
@@ -260,7 +259,8 @@ impl VnodeWrite<'_> {
         !self.missing.is_empty()
     }
 
-    pub(crate) fn seed(&self) -> HashSeed {
+    /// The seed of the store's hashes.
+    pub fn seed(&self) -> HashSeed {
         self.store.seed()
     }
 
@@ -644,17 +644,20 @@ impl VnodeWrite<'_> {
     ) {
         let fresh =
             Block::entry(hash, key, encoded, base, no_deltas).with_packed(entry.is_packable());
-        let new = BlockStats::of_entry(self.seed(), hash, key, entry, encoded.len(), &fresh);
+        let digest = match self.store.is_single_node() {
+            true => self.vnode.defer_digest(hash, entry.hlc_max()),
+            false => entry.digest(self.seed(), hash),
+        };
+        let new = BlockStats::with_digest(digest, key, entry, (encoded.len(), fresh.footprint()));
         self.store(hash, key, fresh, &new);
     }
 
     /// Inserts or replaces the key's block. `new` has the statistics of `fresh`.
     pub(crate) fn store(&mut self, hash: u64, key: &[u8], fresh: Block, new: &BlockStats) {
-        let (seed, tracks_access) = (self.seed(), self.tracks_access);
         let old = match self.table.find_mut(hash, key, &mut self.vnode.scans) {
             Some(block) => {
-                let old = BlockStats::of(seed, hash, block);
-                let was_hot = tracks_access && !block.is_cold();
+                let old = BlockStats::of_replaced(self.store, self.vnode, hash, block);
+                let was_hot = self.tracks_access && !block.is_cold();
                 *block = fresh;
                 if was_hot {
                     block.visit();
@@ -754,14 +757,7 @@ impl VnodeWrite<'_> {
     /// Removes a key from memory, and returns its block.
     pub(super) fn take_block(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
         let block = self.unlink(hash, key)?;
-        let old = match block.packed().filter(|_| self.store.is_single_node()) {
-            Some((bytes, _)) => BlockStats {
-                digest: self.vnode.defer_digest(hash, Hlc::ZERO),
-                size: block.footprint(),
-                ..BlockStats::of_packed(key, bytes.len(), PackedEntry::new(bytes).expire_at())
-            },
-            None => BlockStats::of(self.seed(), hash, &block),
-        };
+        let old = BlockStats::of_replaced(self.store, self.vnode, hash, &block);
         self.reaccount(hash, &old, &BlockStats::NONE);
         Some(block)
     }

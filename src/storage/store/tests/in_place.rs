@@ -16,10 +16,13 @@ use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_causality::watermark::Watermark;
 use kvorum_ring::database::Database;
 use kvorum_value::mutation::{Amount, Edit, Expire, Mutation};
-use kvorum_value::record::{decode_with_seed, encode_full_state};
+use kvorum_value::record::{decode_key, decode_with_seed, encode_full_state};
 use kvorum_value::view::{KeyReader, ValueKind};
 
 use crate::compaction::tests::compaction::{LAYOUT, NOW, SEED, log_dir};
+use crate::log::frame::{HEADER_SIZE, frames_of};
+use crate::log::position::LogPosition;
+use crate::log::segment::{SEGMENT_HEADER_SIZE, lane_dir};
 use crate::log::tests::sim_disk::SimDisk;
 use crate::log::{Log, Options};
 use crate::store::Store;
@@ -30,7 +33,7 @@ const VNODE: VnodeId = VnodeId(1);
 
 thread_local! {
     /// A coverage mark that the general path sets.
-    pub(in crate::store) static HAS_DECODED: Cell<bool> = const { Cell::new(false) };
+    pub(crate) static HAS_DECODED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The changes that were made in place: the operation, and the key's form before and after.
@@ -60,7 +63,8 @@ fn state_of(keys: &VnodeWrite<'_>, key: &[u8]) -> String {
     });
     let counts = (vnode.key_count, vnode.first_database(), &vnode.other_databases);
     let sizes = (vnode.stored, vnode.blocks, keys.store.eviction.tombstone_bytes());
-    let indexes = (vnode.hlc, &vnode.gc, &vnode.expiry_index);
+    // The general replay takes a large entry out and puts it back, which indexes it again.
+    let indexes = (vnode.hlc, (keys.now > UnixMs(0)).then_some((&vnode.gc, &vnode.expiry_index)));
     format!("{block:?} {counts:?} {sizes:?} {indexes:?} {}", bytes.escape_ascii())
 }
 
@@ -106,6 +110,21 @@ impl Twins {
         assert_eq!(state, expected, "{change:?}");
         assert_eq!(fast.tree(VNODE, |it| it.root()), general.tree(VNODE, |it| it.root()));
         [ours, theirs]
+    }
+
+    /// Replays their log into `others`.
+    fn replay_into(&self, others: &Twins, coverage: &mut Coverage) {
+        let (store, disk) = &self.0[0];
+        let lane = lane_dir(store.log().unwrap().lane(VNODE) as u16);
+        let segments = disk.paths().into_iter().filter(|it| it.parent().unwrap().ends_with(&lane));
+        let bytes = disk.bytes(&segments.min().unwrap()).unwrap();
+        for (offset, header, frame) in frames_of(&bytes[SEGMENT_HEADER_SIZE..]) {
+            let (position, payload) = (LogPosition { segment: 1, offset }, &frame[HEADER_SIZE..]);
+            let key = decode_key(payload).unwrap_or(payload);
+            others.run(("replay", key, UnixMs(0)), coverage, |keys| {
+                keys.replay(header.kind, position, payload).unwrap()
+            });
+        }
     }
 
     fn assert_same_logs(&self) {
@@ -213,6 +232,7 @@ fn compare(seed: u64, coverage: &mut Coverage) {
         }
     }
     replicas.iter().for_each(Twins::assert_same_logs);
+    replicas[0].replay_into(&Twins::new(replicas.len() == 1, rng.bool()), coverage);
 }
 
 #[test]
@@ -236,4 +256,7 @@ fn changes_in_place_equal_those_of_the_general_path() {
         }
     }
     assert!(coverage.contains(&["apply", "collection", "missing"]));
+    for form in ["collection", "string", "large"] {
+        assert!(coverage.contains(&["replay", form, form]), "{form}");
+    }
 }

@@ -3,6 +3,6 @@
 pub(super) mod block;
 pub(super) mod expire;
 pub(super) mod flush_marker;
-pub(super) mod in_place;
+pub(crate) mod in_place;
 pub(super) mod off_lock_write;
 pub(super) mod store;
