@@ -191,3 +191,21 @@ fn transaction_holds_few_of_the_cold_values_that_it_reads() {
     let growth = cluster.peak_rss_bytes(1).saturating_sub(before);
     assert!(growth < 40 << 20, "{growth} bytes");
 }
+
+#[test]
+fn replica_merges_a_long_transaction_in_memory_proportional_to_it() {
+    const KEYS: u64 = 50_000;
+    let mut cluster =
+        Cluster::with(Options::new(2, 2, 1, 2).together().args("--request-timeout-ms 60000"));
+    let script = format!("for key = 1, {KEYS} do redis.call('SET', key, 1) end return 1");
+    let before = cluster.reset_peak_rss(2);
+    assert_eq!(
+        cluster.client(1).call(&["EVAL", &script, "0"]).expect("an answer"),
+        Value::Integer(1)
+    );
+    let growth = cluster.peak_rss_bytes(2).saturating_sub(before);
+    assert!(growth < 700 * KEYS, "{growth} bytes");
+    let mut replica = cluster.client(2);
+    let replies = ["READONLY", "DBSIZE"].map(|words| replica.run(words).expect("an answer"));
+    assert_eq!(replies, [Value::ok(), Value::Integer(KEYS as i64)]);
+}

@@ -51,17 +51,32 @@ impl MergeResult {
     }
 }
 
-/// A decoded record from a peer.
+/// A verified record from a peer.
 struct IncomingRecord<'r> {
     vnode: VnodeId,
     key: &'r [u8],
-    record: &'r Record<'r>,
+    /// `None` if it is decoded only for its merge.
+    record: Option<&'r Record<'r>>,
     bytes: &'r [u8],
 }
 
 impl IncomingRecord<'_> {
     fn merge(&self, keys: &mut VnodeWrite<'_>, peer_watermark: &Watermark) -> MergeOutcome {
-        keys.merge_with_watermark(self.key, self.record, self.bytes, peer_watermark)
+        match self.record {
+            Some(record) => keys.merge_with_watermark(self.key, record, self.bytes, peer_watermark),
+            None => self.decode_and_merge(keys, peer_watermark),
+        }
+    }
+
+    #[cold]
+    fn decode_and_merge(
+        &self,
+        keys: &mut VnodeWrite<'_>,
+        peer_watermark: &Watermark,
+    ) -> MergeOutcome {
+        let (key, record) =
+            record::decode_with_seed(self.bytes, keys.seed()).expect("it is verified");
+        keys.merge_with_watermark(key, &record, self.bytes, peer_watermark)
     }
 }
 
@@ -175,7 +190,7 @@ impl ReplicaReceiver {
                 let mut merge = || match peer_watermark {
                     Some(watermark) => self.merge(batch, vnode, key, &record, bytes, watermark),
                     None => {
-                        let streamed = IncomingRecord { vnode, key, record: &record, bytes };
+                        let streamed = IncomingRecord { vnode, key, record: Some(&record), bytes };
                         self.merge_all(batch, &[streamed], &Watermark::NONE)
                     }
                 };
@@ -202,8 +217,11 @@ impl ReplicaReceiver {
         bytes: &[u8],
         peer_watermark: &Watermark,
     ) -> MergeOutcome {
-        let merged =
-            self.merge_all(batch, &[IncomingRecord { vnode, key, record, bytes }], peer_watermark);
+        let merged = self.merge_all(
+            batch,
+            &[IncomingRecord { vnode, key, record: Some(record), bytes }],
+            peer_watermark,
+        );
         if merged == MergeOutcome::Changed {
             self.cluster.unsettled.on_change(&self.engine.node_state, PendingSync::on_key_repaired);
         }
@@ -213,11 +231,19 @@ impl ReplicaReceiver {
     /// Merges the records of a transaction.
     fn merge_txn(&self, batch: &mut Batch, vnode: VnodeId, parts: &[&[u8]]) -> MergeResult {
         let seed = self.engine.store.seed();
+        // Decoded, the short records of a long transaction would take many times their size.
+        let is_kept = |bytes: &[u8]| {
+            parts.len() <= SHORT_COMMANDS_MAX || bytes.len() > size_of::<Record<'_>>()
+        };
         // A record is too large to be moved often.
         let mut records = Vec::with_capacity(parts.len().min(TXN_RECORDS_RESERVED));
         for bytes in parts {
             match record::decode_with_seed(bytes, seed) {
-                Ok(decoded) if decoded.1.verify() => records.push(decoded),
+                Ok(decoded) if decoded.1.verify() => {
+                    if is_kept(bytes) {
+                        records.push(decoded);
+                    }
+                }
                 _ => {
                     error!(vnode = vnode.0, "a peer sent an unreadable transaction");
                     return MergeResult::default();
@@ -227,7 +253,12 @@ impl ReplicaReceiver {
         for (key, record) in records.iter_mut().filter(|(_, record)| record.is_state()) {
             record.cache_digest(seed, seed.hash_key(key));
         }
-        let all = records.iter().zip(parts).map(|((key, record), bytes)| {
+        let mut kept = records.iter();
+        let all = parts.iter().map(|bytes| {
+            let (key, record) = match is_kept(bytes).then(|| kept.next()).flatten() {
+                Some((key, record)) => (*key, Some(record)),
+                None => (record::decode_key(bytes).expect("it is verified"), None),
+            };
             let vnode = self.cluster.vnode_of(key);
             IncomingRecord { vnode, key, record, bytes }
         });
@@ -243,7 +274,7 @@ impl ReplicaReceiver {
         peer_watermark: &Watermark,
     ) -> MergeOutcome {
         let store = &self.engine.store;
-        let prewritten = records.iter().find_map(|one| match one.record {
+        let prewritten = records.iter().find_map(|one| match one.record? {
             Record::FullState(_) => store.prewrite(one.vnode, one.bytes),
             _ => None,
         });
@@ -298,7 +329,7 @@ impl ReplicaReceiver {
             let before = store.snapshot(homes, batch.now)?;
             let (nth, premerged) = records.iter().enumerate().find_map(|(nth, one)| {
                 let watermark = store.watermark(one.vnode);
-                Some((nth, before.merge(one.key, one.record, watermark)?))
+                Some((nth, before.merge(one.key, one.record?, watermark)?))
             })?;
             let IncomingRecord { vnode, key, .. } = records[nth];
             let fits =
