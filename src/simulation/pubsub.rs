@@ -146,6 +146,26 @@ fn pipelined_transactions_run_together_and_publish_in_order() {
     });
 }
 
+#[test]
+fn subscription_changes_after_the_messages_of_earlier_transactions() {
+    simulate(|| {
+        let cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+        let txn = |text| format!("MULTI\r\nINCR key\r\nPUBLISH news {text}\r\nEXEC\r\n");
+        let (before, during) = (txn("before"), txn("during"));
+        let pipeline =
+            format!("HELLO 3\r\n{before}SUBSCRIBE news\r\n{during}UNSUBSCRIBE\r\nPING\r\n");
+        for at in [1, 2] {
+            let mut client = cluster.client(at);
+            client.send_raw(pipeline.as_bytes()).unwrap();
+            let replies = std::iter::repeat_with(|| show(&client.receive().unwrap()));
+            let messages = Vec::from_iter(
+                replies.take_while(|it| it != "+PONG").filter(|it| it.contains("message")),
+            );
+            assert!(matches!(&messages[..], [only] if only.contains("during")), "{messages:?}");
+        }
+    });
+}
+
 /// Celery does not read the reply to SUBSCRIBE before it starts the task that publishes.
 #[test]
 fn subscription_takes_effect_while_an_earlier_one_waits_for_a_silent_node() {

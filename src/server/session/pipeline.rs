@@ -23,7 +23,7 @@ use kvorum_runtime::warn;
 use super::Session;
 use super::flow_control::{ExpectedReply, announced_reply_size};
 use super::look_ahead::{LOOK_AHEAD, LookAhead, ScanEnd, ScannedRequest};
-use super::subscriptions::is_publish;
+use super::subscriptions::{has_push_reply, is_publish};
 use crate::Server;
 use crate::client_pause::PauseMode;
 
@@ -236,10 +236,8 @@ impl Session {
         if unlikely!(self.pause_mode.is_some_and(|mode| self.is_paused(server, mode, args))) {
             return Some(StopReason::ClientPause);
         }
-        // Transactions publish in the order of their replies, unless they span shards.
         if unlikely!(self.may_publish)
-            && is_publish(args)
-            && (!self.multi.is_open() || server.node.executor.groups.has_shards())
+            && must_follow_messages(server, request, self.multi.is_open())
         {
             return Some(StopReason::AwaitReplies);
         }
@@ -270,5 +268,15 @@ impl Session {
             self.window.account(out.bytes.len() - mark);
             out.bytes.truncate(mark);
         }
+    }
+}
+
+/// Whether a request must wait until the connection's earlier transactions have published.
+#[inline(never)] // Common requests skip it.
+fn must_follow_messages(server: &Server, request: &ScannedRequest<'_>, is_queued: bool) -> bool {
+    match is_publish(request.args) {
+        // Transactions publish in the order of their replies, unless they span shards.
+        true => !is_queued || server.node.executor.groups.has_shards(),
+        false => request.spec.is_ok_and(|spec| has_push_reply(spec) || spec.name == "reset"),
     }
 }
