@@ -65,13 +65,12 @@ impl Router {
             }
             FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
-        if !request.writes() && self.locator.has_all_keys() {
+        if !request.writes() && self.locator.has_all_keys(request) {
             let all: Vec<VnodeId> = (0..self.cluster.routes.vnodes()).map(VnodeId).collect();
             return self.run_vnode_part(batch, request, kind, &all, out, reply_to);
         }
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
-        let (mut groups, serving_node) =
-            (self.groups.all(), self.locator.serving_nodes(request.writes()));
+        let (mut groups, serving_node) = (self.groups.all(), self.locator.serving_nodes(request));
         let is_covered = self.locator.covered_vnodes(batch.scans_own_slots, request);
         groups.retain(|group| is_covered(group.spec.home()));
         let is_wanted = |vnode: &VnodeId| !self.groups.contains(*vnode) && is_covered(*vnode);
@@ -209,23 +208,23 @@ impl Router {
         if let Some(group) = self.groups.of_vnode(scan.cursor.vnode) {
             return self.execute_in_group(batch, &group, request, out, reply_to);
         }
-        let me = self.cluster.routes.me();
-        let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
-        let rest = rest.take_while(|vnode| !self.groups.contains(*vnode) && is_covered(*vnode));
-        let (mut here, serving_node) =
-            (Vec::with_capacity(vnodes.into()), self.locator.serving_nodes(false));
-        match self.locator.has_all_keys() {
-            true => here.extend((scan.cursor.vnode.0..vnodes).map(VnodeId)),
-            false => here.extend(rest.take_while(|&vnode| serving_node(vnode) == Some(me))),
+        let rest = (scan.cursor.vnode.0 + 1..vnodes).map(VnodeId);
+        let serving_node = self.locator.serving_nodes(request);
+        let node = serving_node(scan.cursor.vnode);
+        let is_there = |&vnode: &VnodeId| {
+            !self.groups.contains(vnode) && is_covered(vnode) && serving_node(vnode) == node
+        };
+        let mut part = Vec::with_capacity(vnodes.into());
+        part.push(scan.cursor.vnode);
+        match self.locator.has_all_keys(request) {
+            true => part.extend(rest),
+            false => part.extend(rest.take_while(is_there)),
         }
-        if !here.is_empty() {
-            return self.run_vnode_part(batch, request, FanOutCommand::Scan, &here, out, reply_to);
-        }
-        match serving_node(scan.cursor.vnode) {
-            Some(peer) => {
-                let vnodes = [scan.cursor.vnode];
-                self.forwarder.forward_vnode_part(batch, request, peer, &vnodes, reply_to)
+        match node {
+            Some(me) if me == self.cluster.routes.me() => {
+                self.run_vnode_part(batch, request, FanOutCommand::Scan, &part, out, reply_to)
             }
+            Some(peer) => self.forwarder.forward_vnode_part(batch, request, peer, &part, reply_to),
             None if self.cluster.routes.is_held(scan.cursor.vnode) => {
                 self.coordinator.reject(out, AdmissionError::CoordinatorChanging)
             }

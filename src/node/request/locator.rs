@@ -121,7 +121,7 @@ impl KeyLocator {
     }
 
     /// Whether this node certainly serves reads of every vnode, so that none needs a route.
-    pub(super) fn has_all_keys(&self) -> bool {
+    pub(super) fn has_all_keys(&self, request: &Request<'_>) -> bool {
         let routes = &self.cluster.routes;
         let are_alike = || {
             self.cluster.layout() == Layout::Together
@@ -131,24 +131,28 @@ impl KeyLocator {
         (routes.members() == 1 || are_alike())
             && !self.groups.is_any()
             && routes.vnodes() == routes.main_vnodes()
-            && self.serving_node(VnodeId(0), false) == Some(routes.me())
+            && self.serving_node(VnodeId(0), request) == Some(routes.me())
     }
 
     /// [`Self::serving_node`] for many vnodes. Those of the main ring often have the same one.
-    pub(super) fn serving_nodes(&self, writes: bool) -> impl Fn(VnodeId) -> Option<MemberIndex> {
+    pub(super) fn serving_nodes(
+        &self,
+        request: &Request<'_>,
+    ) -> impl Fn(VnodeId) -> Option<MemberIndex> {
         let (routes, unsettled) = (&self.cluster.routes, &self.cluster.unsettled);
         let is_uniform = routes.common_replica_set().is_some() && !unsettled.contains(VnodeId(0));
-        let common = is_uniform.then(|| self.serving_node(VnodeId(0), writes));
+        let common = is_uniform.then(|| self.serving_node(VnodeId(0), request));
         let main_vnodes = routes.main_vnodes();
         move |vnode| match common {
             Some(common) if vnode.0 < main_vnodes && !unsettled.contains(vnode) => common,
-            _ => self.serving_node(vnode, writes),
+            _ => self.serving_node(vnode, request),
         }
     }
 
-    /// The node that serves `vnode`: its coordinator for a write; for a read, this node if it can.
+    /// The node that serves `vnode`: its coordinator for a write, and for a read in layout
+    /// `together`. In `spread` a SCAN would end its page at every vnode, so this node reads if it can.
     /// A read does not wait for a coordinator whose link is lost, but goes to another replica.
-    pub(super) fn serving_node(&self, vnode: VnodeId, writes: bool) -> Option<MemberIndex> {
+    fn serving_node(&self, vnode: VnodeId, request: &Request<'_>) -> Option<MemberIndex> {
         let routes = &self.cluster.routes;
         let (me, coordinator) = (routes.me(), routes.route(vnode).coordinator);
         // A home that has yet to take over lacks keys.
@@ -157,12 +161,15 @@ impl KeyLocator {
                 && !self.cluster.key_placement().is_idle(vnode)
                 && coordinator.is_none_or(|peer| routes.is_remote(peer))
         };
-        if writes || routes.has_remote_replicas() && is_catching_up() {
+        if request.writes() || routes.has_remote_replicas() && is_catching_up() {
             return coordinator;
         }
         let is_eligible = |peer: &MemberIndex| routes.reachability(*peer).is_quorum_eligible();
         let here = routes.is_serving(vnode, me) && is_eligible(&me);
-        if here && !self.cluster.unsettled.contains(vnode)
+        let prefers_coordinator = !request.readonly
+            && self.cluster.is_together_at(vnode)
+            && coordinator.is_some_and(|peer| is_eligible(&peer) && !routes.is_remote(peer));
+        if here && !prefers_coordinator && !self.cluster.unsettled.contains(vnode)
             || self.cluster.key_placement().is_idle(vnode)
         {
             return Some(me);

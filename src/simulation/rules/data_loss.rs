@@ -7,8 +7,8 @@ use crate::support::hosts::Backup;
 use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, random_text, run, run_each,
-    settle, slow_down_links, start, try_run,
+    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, random_text, replica_size,
+    run, run_each, settle, slow_down_links, start, try_run,
 };
 
 fn await_log(cluster: &Cluster, node: usize, text: &str) {
@@ -143,14 +143,14 @@ fn writes_dropped_on_a_full_disk_are_restored_during_an_unfinished_recovery() {
         settle();
         run_each(cluster, 1, 0..20, "KV.QUORUM W 1 SADD dropped #");
         run_each(cluster, 1, 0..300, &format!("KV.QUORUM W 1 SET long:# {}", random_text(9_000)));
-        let count = run(cluster, 1, "DBSIZE");
+        let count = replica_size(cluster, 1);
         slow_down_links();
         cluster.throttle(3, 200_000);
         cluster.set_disk_full(3, false);
         run(cluster, 1, "SET key acknowledged-by-n3-again");
         cluster.kill(1);
         assert_eq!(run(cluster, 3, "SCARD dropped"), Value::Integer(20));
-        assert_eq!(run(cluster, 3, "DBSIZE"), count);
+        assert_eq!(replica_size(cluster, 3), count);
     });
 }
 
@@ -210,7 +210,7 @@ fn watermark_does_not_pass_writes_that_a_full_disk_has_dropped() {
         settle();
         cluster.set_disk_full(3, false);
         await_equal(cluster);
-        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(48));
+        assert_eq!(replica_size(cluster, 1), Value::Integer(48));
     });
 }
 

@@ -80,6 +80,17 @@ fn run(cluster: &Cluster, node: usize, words: &str) -> Value {
     })
 }
 
+/// DBSIZE of the node's own replicas.
+fn replica_size(cluster: &Cluster, node: usize) -> Value {
+    until("DBSIZE", WITHIN, || {
+        let mut client = cluster.client(node);
+        match client.run("READONLY").and_then(|_| client.run("DBSIZE")) {
+            Ok(count @ Value::Integer(_)) => Ok(count),
+            other => Err(format!("n{node}: {other:?}")),
+        }
+    })
+}
+
 /// Runs `words` for each of `numbers`, which stands in place of `#`.
 fn run_each(cluster: &Cluster, node: usize, numbers: Range<usize>, words: &str) {
     numbers.for_each(|nth| drop(run(cluster, node, &words.replace('#', &nth.to_string()))));

@@ -222,3 +222,19 @@ fn script_that_asks_for_r_still_writes_to_a_fallback_replica() {
         }
     });
 }
+
+#[test]
+fn reads_of_all_keys_at_a_lagging_replica_see_acknowledged_writes() {
+    simulate(|| {
+        let cluster = &start(3, QUORUM, "");
+        for (nth, words) in ["DBSIZE", "KEYS *", "SCAN 0 COUNT 100"].into_iter().enumerate() {
+            let mut reader = cluster.client(3);
+            cluster.stall(&[1], &[3]);
+            run(cluster, 1, &format!("SET {nth} 1"));
+            reader.send(&Vec::from_iter(words.split(' '))).unwrap();
+            thread::sleep(Duration::from_millis(10));
+            cluster.heal();
+            assert_eq!(reader.receive().unwrap(), run(cluster, 1, words));
+        }
+    });
+}

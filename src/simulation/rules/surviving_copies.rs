@@ -9,8 +9,8 @@ use crate::support::poll::until;
 use kvorum_storage::log::disk::local_disk;
 
 use super::{
-    EVENTUAL, FILLERS, VNODES, WITHIN, await_equal, fill_vnodes, run, run_each, settle, start,
-    try_run,
+    EVENTUAL, FILLERS, VNODES, WITHIN, await_equal, fill_vnodes, replica_size, run, run_each,
+    settle, start, try_run,
 };
 
 /// Deletes keys in every vnode, and waits for the watermarks to pass them.
@@ -23,7 +23,7 @@ fn raise_watermarks(cluster: &Cluster) {
 fn assert_key_count(cluster: &Cluster, count: usize) {
     settle();
     await_equal(cluster);
-    assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(count as i64));
+    assert_eq!(replica_size(cluster, 1), Value::Integer(count as i64));
 }
 
 fn shut_down_and_back_up(cluster: &mut Cluster, node: usize) -> Backup {
@@ -111,7 +111,7 @@ fn keys_that_empty_nodes_wrote_without_the_keyspaces_stay_reachable() {
         }
         assert!((1..FILLERS).contains(&survivors), "n3 had {survivors} of the keys");
         run(cluster, 3, "KV.LINEAR RECOVER");
-        assert_eq!(run(cluster, 3, "DBSIZE"), Value::Integer((FILLERS + survivors + 1) as i64));
+        assert_eq!(replica_size(cluster, 3), Value::Integer((FILLERS + survivors + 1) as i64));
     });
 }
 
@@ -185,7 +185,7 @@ fn linear_keyspace_that_empty_nodes_lack_returns_with_its_disks() {
                 restart_on(cluster, node, &disks[node - 1]);
                 assert_eq!(run(cluster, node, "GET bank:1"), Value::bulk("kept"));
             }
-            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(FILLERS as i64 + 1));
+            assert_eq!(replica_size(cluster, 1), Value::Integer(FILLERS as i64 + 1));
         }
     });
 }

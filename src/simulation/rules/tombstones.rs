@@ -10,8 +10,8 @@ use crate::support::divergence;
 use crate::support::filler::noise;
 
 use super::{
-    EVENTUAL, FILLERS, WITHIN, await_equal, drop_backlogs, fill_vnodes, run, run_each, settle,
-    start,
+    EVENTUAL, FILLERS, WITHIN, await_equal, drop_backlogs, fill_vnodes, replica_size, run,
+    run_each, settle, start,
 };
 
 /// n3 keeps the values. Their author is gone before it reports them, so no watermark covers them.
@@ -35,7 +35,7 @@ fn tombstones_pass_from_one_restored_disk_to_the_next() {
         cluster.heal();
         await_equal(cluster);
         assert_eq!(run(cluster, 1, &format!("EXISTS {}", keys.join(" "))), Value::Integer(0));
-        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(FILLERS as i64));
+        assert_eq!(replica_size(cluster, 1), Value::Integer(FILLERS as i64));
     });
 }
 
@@ -50,7 +50,7 @@ fn key_that_was_deleted_long_ago_does_not_return_with_a_member() {
         settle();
         cluster.heal();
         await_equal(cluster);
-        assert_eq!(run(cluster, 3, "DBSIZE"), Value::Integer(0));
+        assert_eq!(replica_size(cluster, 3), Value::Integer(0));
     });
 }
 
@@ -101,7 +101,7 @@ fn check_slow_exchange_loses_nothing(is_third_away: bool) {
         cluster.restart(3);
     }
     await_equal(cluster);
-    assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64));
+    assert_eq!(replica_size(cluster, 1), Value::Integer(KEYS as i64));
 }
 
 #[test]
@@ -147,6 +147,6 @@ fn write_while_the_clock_is_set_back_is_above_the_watermark() {
             thread::sleep(Duration::from_millis(20));
         }
         divergence::await_equal(cluster, 256, WITHIN);
-        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(WRITES as i64));
+        assert_eq!(replica_size(cluster, 2), Value::Integer(WRITES as i64));
     });
 }
