@@ -75,12 +75,23 @@ fn rejoin_through_restarted_member() -> String {
     [joiner, 2].into_iter().for_each(|node| cluster.kill(node));
     cluster.partition(&[2], &[1, 3]);
     [2, joiner].into_iter().for_each(|node| cluster.launch(node));
-    let refusals = until("n2 refuses the node", WITHIN, || {
+    let refusals = until("n2 answers the node", WITHIN, || {
         let log = cluster.log_text(joiner);
         let since = log.split_once("joining again").unwrap_or_default().1;
-        if since.contains("TRYAGAIN") { Ok(since.to_owned()) } else { Err(log) }
+        let is_answered = since.contains("TRYAGAIN") || since.contains("joined the cluster");
+        if is_answered { Ok(since.to_owned()) } else { Err(log) }
     });
     cluster.heal();
+    if refusals.contains("joined the cluster") {
+        // n2 had not stored the removal at all, and took the node for a member with an empty disk.
+        until("it learns of its removal again", WITHIN, || {
+            let log = cluster.log_text(joiner);
+            (log.matches("was removed from the cluster").count() > 1).then_some(()).ok_or(log)
+        });
+        await_change(cluster, 2, &mut round);
+        cluster.kill(joiner);
+        cluster.launch(joiner);
+    }
     cluster.await_all();
     await_change(cluster, 1, &mut round);
     check_keys(cluster, joiner, round);
