@@ -284,7 +284,7 @@ impl LocalExecutor {
         self.engine.store.write_unless_busy(vnode, batch.now, locked_out, |keys| {
             self.require_unlocked(|| wanted_slots(request))?;
             let clock = (batch.now, &mut batch.random);
-            match request.session_tag {
+            match request.session_tag.filter(|tag| tag.wants_receipt) {
                 None => write.run(keys, (request.spec, request.args), clock, out),
                 Some(tag) => write.run_with_receipt(keys, (request, tag), clock, out),
             }
