@@ -83,17 +83,23 @@ install_zig() {
 # The newest version of the C library that a program asks for is the oldest that it starts on.
 glibc_of() { grep -aoE 'GLIBC_2\.[0-9]+' "$1" | sort -uV | tail -n 1 | cut -d _ -f 2; }
 
+# The compiler silently ignores a profile in which the functions have other names.
+fits_profile() { grep -qaFf <(grep -aoE '_ZN11kvorum_node[0-9A-Za-z_]+17h[0-9a-f]{16}E' "$binary") "$profile"; }
+
 # Sets $binary to a new build for $machine.
 build() {
-  local target=$machine-unknown-linux-gnu needed flags=${RUSTFLAGS-}
+  local target=$machine-unknown-linux-gnu needed flags=${RUSTFLAGS-} guided=()
   if [[ $machine == "$(uname -m)" && $profile != none ]]; then
     [[ -n $profile ]] || profile=$(scripts/package/profile.sh)
     flags+=" -Cprofile-use=$profile"
+    # cargo-zigbuild turns this off, which would give the functions other names than in the profile.
+    guided=(--config target-applies-to-host=true)
   fi
   # Zig would strip the function names too, which a backtrace needs.
   RUSTFLAGS=$flags PATH=$tools/bin:$PATH cargo-zigbuild rustc --release --locked -p kvorum --bin kvorum \
-    --target "$target.$OLDEST_GLIBC" -- -C strip=none
+    --target "$target.$OLDEST_GLIBC" "${guided[@]}" -- -C strip=none
   binary=$target_dir/$target/release/kvorum
+  [[ ${#guided[@]} == 0 ]] || fits_profile || fail "$profile is not from this source and compiler"
   needed=$(glibc_of "$binary")
   dpkg --compare-versions "$needed" le "$OLDEST_GLIBC" || fail "$binary needs glibc $needed, not $OLDEST_GLIBC"
 }
