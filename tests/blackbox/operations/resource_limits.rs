@@ -124,11 +124,16 @@ fn resting_connections_free_their_buffers() {
     assert!(clients[0].run("GET key").expect("an answer") == Value::bulk(&value));
 }
 
+/// A request on a large string takes seconds of CPU time, which it shares with the other tests.
+fn patient_client(cluster: &Cluster, node: usize) -> Client {
+    Client::connect_within(cluster.address(node), Duration::from_secs(120)).expect("a connection")
+}
+
 #[test]
 fn large_string_is_in_memory_only_twice_while_it_is_written() {
     const SIZE: u64 = 64 << 20;
     let mut cluster = Cluster::start(1, 1, 1, 1);
-    let (mut client, value) = (cluster.client(1), noise(1, SIZE as usize));
+    let (mut client, value) = (patient_client(&cluster, 1), noise(1, SIZE as usize));
     // The large frame then has to move to the next segment.
     assert_eq!(client.run("SET key small").expect("an answer"), Value::ok());
     let before = cluster.rss_bytes(1);
@@ -137,7 +142,7 @@ fn large_string_is_in_memory_only_twice_while_it_is_written() {
     assert!(growth < 3 * SIZE, "{growth} bytes");
     cluster.kill(1);
     cluster.restart(1);
-    assert!(cluster.client(1).run("GET key").expect("an answer") == Value::bulk(&value));
+    assert!(patient_client(&cluster, 1).run("GET key").expect("an answer") == Value::bulk(&value));
 }
 
 #[test]
@@ -150,7 +155,7 @@ fn large_string_through_a_linear_follower_is_copied_few_times() {
             let view = cluster.client(node).info("linear", "linear_group0");
             view.into_iter().any(|view| view.contains("role=follower"))
         };
-        (1..=3).find(follows).map(|node| cluster.client(node)).ok_or_else(String::new)
+        (1..=3).find(follows).map(|node| patient_client(&cluster, node)).ok_or_else(String::new)
     });
     let before = [1, 2, 3].map(|node| (node, cluster.reset_peak_rss(node)));
     let reply = client.call(&[&b"SET"[..], b"key", &noise(1, SIZE as usize)]);
@@ -167,7 +172,7 @@ fn commands_on_a_large_string_make_few_copies_of_it() {
     const SIZE: u64 = 32 << 20;
     let mut cluster =
         Cluster::with(Options::new(2, 2, 1, 2).together().args("--exchange-interval 0"));
-    let (mut client, value) = (cluster.client(1), noise(1, SIZE as usize));
+    let (mut client, value) = (patient_client(&cluster, 1), noise(1, SIZE as usize));
     assert_eq!(client.call(&[&b"SET"[..], b"a", &value]).expect("an answer"), Value::ok());
     // Exchanges and compaction make copies of their own. Enough keys stay for the latter not to start.
     for (command, copies) in [
@@ -191,7 +196,7 @@ fn commands_on_a_large_string_make_few_copies_of_it() {
     cluster.await_all();
     cluster.await_settled();
     assert_eq!(cluster.client(1).run("EXISTS a b").expect("an answer"), Value::Integer(0));
-    assert!(cluster.client(1).run("GET c").expect("an answer") == Value::bulk(&value));
+    assert!(patient_client(&cluster, 1).run("GET c").expect("an answer") == Value::bulk(&value));
 }
 
 #[test]
