@@ -2,6 +2,9 @@
 //! [relocates](kvorum_base::relocation) blocks and the chunks of collections.
 //!
 //! Invariant: a step holds one vnode's lock for a bounded time, and changes no key.
+//!
+//! The locks are not fair, so a step lets their waiters pass first. Vnodes are visited backwards:
+//! work that visits them all in order would otherwise wait behind the pass at each of them.
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::relocation::{RelocationAdvisor, RelocationStep};
@@ -31,7 +34,7 @@ pub struct DefragCounts {
 /// The position of a pass.
 #[derive(Debug, Default)]
 pub struct DefragPass {
-    vnode: u16,
+    vnodes_done: u16,
     /// `None` once all buckets of the vnode are visited.
     buckets: Option<TableCursor>,
     has_begun: bool,
@@ -46,13 +49,14 @@ impl DefragPass {
         store: &Store,
         advisor: &mut dyn RelocationAdvisor,
     ) -> Option<DefragCounts> {
-        let vnode = Some(VnodeId(self.vnode)).filter(|_| self.vnode < store.vnode_count())?;
+        let vnode = VnodeId(store.vnode_count().checked_sub(self.vnodes_done + 1)?);
+        store.let_waiters_pass();
         let mut step = RelocationStep::new(advisor, CHECKS_PER_LOCK);
         let mut counts = DefragCounts::default();
-        let has_more = !store.is_held_by_script(vnode)
-            && store.write(vnode, UnixMs(0), |keys| self.step_in(keys, &mut step, &mut counts));
+        let has_more =
+            !store.is_held_by_script(vnode) && self.step_in(store, vnode, &mut step, &mut counts);
         if !has_more {
-            *self = DefragPass { vnode: self.vnode + 1, ..DefragPass::default() };
+            *self = DefragPass { vnodes_done: self.vnodes_done + 1, ..DefragPass::default() };
         }
         Some(DefragCounts { hits: step.moved, misses: step.kept, ..counts })
     }
@@ -60,25 +64,26 @@ impl DefragPass {
     /// Returns whether the vnode needs another step.
     fn step_in(
         &mut self,
-        keys: &mut VnodeWrite<'_>,
+        store: &Store,
+        vnode: VnodeId,
         step: &mut RelocationStep<'_>,
         counts: &mut DefragCounts,
     ) -> bool {
         if !self.has_begun {
-            self.has_begun = !keys.shrink_if_sparse();
+            self.has_begun = !store.write(vnode, UnixMs(0), |keys| keys.shrink_if_sparse());
             self.buckets = Some(TableCursor::default());
         } else if !self.collections.is_empty() {
-            self.relocate_collections(keys, step);
+            store.write(vnode, UnixMs(0), |keys| self.relocate_collections(keys, step));
         } else if let Some(cursor) = self.buckets {
-            let (buckets, next) = keys.table.next_buckets(cursor, BUCKETS_PER_LOCK);
+            // No counter changes, so their readers need not wait.
+            let mut locked = store.table_to_write(vnode);
+            let mut table = locked.table_mut();
+            let (buckets, next) = table.next_buckets(cursor, BUCKETS_PER_LOCK);
             self.buckets = next;
-            let seed = keys.seed();
-            buckets
-                .clone()
-                .filter_map(|at| keys.table.read().block_in(at))
-                .for_each(prefetch_start);
+            let seed = store.seed();
+            buckets.clone().filter_map(|at| table.read().block_in(at)).for_each(prefetch_start);
             for at in buckets {
-                let (Some(block), moved) = (keys.table.block_at(at), step.moved) else { continue };
+                let (Some(block), moved) = (table.block_at(at), step.moved) else { continue };
                 block.defragment(step);
                 *(if step.moved > moved {
                     &mut counts.key_hits
