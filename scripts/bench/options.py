@@ -32,6 +32,7 @@ SOURCES = {
     "valkey-benchmark": "it must be beside valkey-server, or on the PATH",
     "redis": "install Debian's redis-server, or name it with --redis",
     "redis-benchmark": "install Debian's redis-tools",
+    "kvrocks": "install Kvrocks (conda-forge's `kvrocks`)",
     "etcd": "install Debian's etcd-server",
     "etcdctl": "install Debian's etcd-client",
     "h2load": "install Debian's nghttp2-client",

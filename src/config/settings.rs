@@ -552,9 +552,10 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         print: |of| of.remove_lost_after.as_secs().to_string(), ..REPAIR },
 
     SettingDescriptor { name: "maxmemory", value: "SIZE", default: Value("0"), is_mutable: true,
-        help: "Memory limit for keys, values and their tables. Beyond it, values that were not \
-             used recently are kept on disk only, or keys are evicted by --maxmemory-policy. 0 \
-             means no limit, and 60% that share of the container's or machine's memory",
+        help: "Memory limit for keys, values and their tables. Beyond it, values and keys that \
+             were not used recently are kept on disk only, or keys are evicted by \
+             --maxmemory-policy. 0 means no limit, and 60% that share of the container's or \
+             machine's memory",
         read: |to, text| set(&mut to.maxmemory, maxmemory(text)),
         print: |of| of.maxmemory.to_string(), ..STORAGE },
     SettingDescriptor { name: "maxmemory-policy", value: "POLICY", default: Value("noeviction"), is_mutable: true,

@@ -53,7 +53,8 @@ export function recordSample(stats, boundsNs, time, heard = {}) {
       memory: m.memory_used_bytes,
       log: m.log_bytes,
       hot: m.hot_keys,
-      cold: m.cold_keys,
+      cold: m.cold_keys - (m.keys_on_disk ?? 0),
+      disk: m.keys_on_disk ?? 0,
     };
     const elapsed = m.uptime_seconds - before?.metrics.uptime_seconds;
     // A restart or CONFIG RESETSTAT resets the counters.
@@ -218,7 +219,8 @@ function renderCharts() {
   ];
   const tiers = [
     series("in memory", "warn", (one) => total(one, "hot")),
-    series("on disk only", "info", (one) => total(one, "cold")),
+    series("value on disk", "info", (one) => total(one, "cold")),
+    series("key on disk", "good", (one) => total(one, "disk")),
   ];
   return html(
     "div.charts",

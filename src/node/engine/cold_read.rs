@@ -193,7 +193,7 @@ impl Engine {
     /// The bytes of a write's arguments, and of the cold values that it may load and replicate.
     pub(crate) fn write_size(&self, request: &Request<'_>, vnode: VnodeId) -> usize {
         let cold_size = |(vnode, key)| {
-            self.store.read_unless_busy(vnode, UnixMs(0), || None, |keys| keys.cold_size(key))
+            self.store.read_unless_busy(vnode, UnixMs(0), || None, |keys| keys.known_cold_size(key))
         };
         let keys = self.has_memory_limit().then(|| self.keys_with_vnodes(request, vnode));
         request.size() + keys.into_iter().flatten().filter_map(cold_size).sum::<usize>()

@@ -63,6 +63,8 @@ pub struct MemoryStats {
     pub hot_keys: u64,
     /// Keys whose value is on disk only.
     pub cold_keys: u64,
+    /// Those of them that have left memory themselves.
+    pub keys_on_disk: u64,
     /// Bytes of the chunks of large collections that are in the page file.
     pub paged: u64,
     /// The percent of a core that defragmentation may use; 0 unless it is running.
@@ -240,6 +242,7 @@ impl Engine {
             all.tables += group.tables;
             all.hot_keys += group.hot_keys;
             all.cold_keys += group.cold_keys;
+            all.keys_on_disk += group.keys_on_disk;
             all.paged += group.paged;
         }
         all
@@ -249,8 +252,12 @@ impl Engine {
         let (blocks, tables) = (self.store.memory() as u64, self.store.table_memory() as u64);
         let used = blocks + tables;
         let counts = self.vnodes().map(|vnode| self.store.counts(vnode));
-        let (stored, cold) = counts.fold((0, 0), |(stored, cold), counts| {
-            (stored + counts.key_count as u64, cold + counts.cold as u64)
+        let (stored, cold, on_disk) = counts.fold((0, 0, 0), |(stored, cold, on_disk), counts| {
+            (
+                stored + counts.key_count as u64,
+                cold + counts.cold as u64,
+                on_disk + counts.on_disk as u64,
+            )
         });
         MemoryStats {
             used,
@@ -260,6 +267,7 @@ impl Engine {
             budget: self.budget.load(Ordering::Relaxed),
             hot_keys: stored - cold,
             cold_keys: cold,
+            keys_on_disk: on_disk,
             paged: self.store.page_stats().0,
             defrag_percent: self.defragmenter.cpu_percent.load(Ordering::Relaxed),
         }

@@ -26,6 +26,7 @@ use kvorum_base::limits::VNODES_MAX;
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::time::{Instant, Ticker, sleep};
 use kvorum_storage::store::expire::ExpireOutcome;
+use kvorum_storage::store::overflow::due_keys::expiries_recalled_until;
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::entry::Entry;
 use kvorum_value::view::KeyReader;
@@ -103,7 +104,11 @@ impl Executor {
                 is_swept &= !self.engine.store.has_expiry_due(vnode, now);
             }
             if is_swept {
-                self.local.expired_events.sweep(now);
+                self.local.expired_events.sweep(expiries_recalled_until(
+                    &self.engine.store,
+                    self.cluster.vnodes(),
+                    now,
+                ));
             }
             if batch.events.is_enabled() {
                 let own = self.cluster.vnodes().filter(|vnode| announced[vnode.index()]);
@@ -126,11 +131,12 @@ impl Executor {
     ) {
         let (now, actor) = (batch.now, self.engine.actor());
         let later = UnixMs(now.0 + RETRY_MS);
+        let announced_until = || expiries_recalled_until(&self.engine.store, [vnode], now);
         for _ in 0..ROUNDS_MAX {
             let coordinates = self.update_expiry_role(batch, vnode, announced);
             if !self.engine.store.has_expiry_due(vnode, now) {
                 if coordinates {
-                    self.local.expired_events.raise(vnode, now);
+                    self.local.expired_events.raise(vnode, announced_until());
                 }
                 return;
             }
@@ -161,7 +167,7 @@ impl Executor {
             });
             if !seen.is_empty() && !self.engine.store.has_expiry_due(vnode, now) {
                 // Send it with the events: the next batch may already see another coordinator.
-                self.local.expired_events.raise(vnode, now);
+                self.local.expired_events.raise(vnode, announced_until());
                 self.pubsub.broadcast_expiry_watermarks(batch, std::iter::once(vnode));
             }
             if keys.is_empty() {

@@ -74,6 +74,7 @@ impl<'r> AdmittedRequest<'r> {
     ) -> Result<Confirmation<'c>, ColdKeys> {
         let AdmittedRequest { task, form, w: (w, _), fallbacks, operation } = self;
         let VnodeRequest { request, vnode } = task;
+        local.fetch_keys(batch, task)?;
         match form {
             RequestForm::Command if request.writes() => local.write_locked(batch, task, out),
             RequestForm::Command => local.run_read(batch, task, out),

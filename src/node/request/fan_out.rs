@@ -9,31 +9,20 @@
 
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-
-use crate::common::batch::{Batch, CommandRecords, ReplyTo, TakeReplyTo};
+use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{DONE, Request, RequestOutcome, reply_error};
-use crate::engine::Engine;
 use crate::request::run_detached;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_command::args::scan::{ScanArgs, ScanCursor};
 use kvorum_command::spec::ReplyMerge;
 use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_coordinator::admission::AdmissionError;
-use kvorum_coordinator::quorum::QuorumOverride;
-use kvorum_coordinator::reachability::check_quorum;
-use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
-use kvorum_runtime::task::block_in_place;
-use kvorum_storage::store::vnode_set::VnodeSet;
-use kvorum_storage::store::vnode_write::VnodeWrite;
-use kvorum_value::mutation::Mutation;
-use kvorum_value::view::KeyReader;
 
-use super::quorum::QuorumCoordinator;
+use super::flush::has_valid_flush_args;
 use super::router::Router;
 use super::scan::{self, PerVnodeReader};
 
@@ -234,142 +223,4 @@ impl Router {
             ),
         }
     }
-}
-
-impl QuorumCoordinator {
-    /// Deletes every key of `vnodes`, which this node coordinates, or those of one database.
-    fn flush_vnodes(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        only: Option<Database>,
-        vnodes: &[VnodeId],
-        out: &mut Reply,
-        reply_to: TakeReplyTo<'_>,
-    ) -> RequestOutcome {
-        if let Some(error) = self.engine.write_error(request.spec.flags, batch.now) {
-            return reply_error(out, error.to_string());
-        }
-        let all = VnodeSet::new(vnodes.iter().copied(), self.engine.store.vnode_count());
-        let plans =
-            all.as_slice().iter().map(|&vnode| self.plan_flush(vnode, request.quorum_override));
-        let mut plans = match plans.collect::<Result<Vec<QuorumPlan>, String>>() {
-            Ok(plans) => plans.into_iter(),
-            Err(why) => return reply_error(out, why),
-        };
-        let mut waiting: Vec<(VnodeId, QuorumPlan, CommandRecords)> = Vec::new();
-        let has_markers = self.replication.all_support_flush_markers();
-        // No flush marker at level `quorum`, where replicas compare each key's causal context.
-        let uses_marker = |vnode| has_markers && !self.cluster.strictest_at(vnode).is_strict();
-        let flush = &mut |vnode, keys: &mut VnodeWrite<'_>| {
-            let records = flush_vnode(&self.engine, keys, only, uses_marker(vnode));
-            let plan = plans.next().filter(|_| !records.ends.is_empty());
-            waiting.extend(plan.map(|plan| (vnode, plan, records)));
-        };
-        // Move the runtime's other tasks to another thread meanwhile.
-        block_in_place(|| {
-            let marked = vnodes.iter().copied().filter(|&vnode| uses_marker(vnode));
-            VnodeSet::new(marked, self.engine.store.vnode_count())
-                .prepare_flush(&self.engine.store, batch.now);
-            all.write_each(&self.engine.store, &self.local.exclusive_txn, batch.now, flush)
-        });
-        // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.
-        vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
-        batch.events.on_flushed();
-        self.local.blocked.signal_flush();
-        if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
-            for (vnode, _, records) in waiting {
-                batch.records = records;
-                self.replicate(batch, vnode, &[], None, 1);
-            }
-            out.ok();
-            return DONE;
-        }
-        let rule = MergeRule::Merge(ReplyMerge::Ok);
-        let gather = ScatterGather::new(rule, request.protocol, true, waiting.len(), reply_to());
-        let gather = Arc::new(gather);
-        for (index, (vnode, plan, records)) in waiting.into_iter().enumerate() {
-            batch.records = records;
-            let reply_to = ReplyTo::Part { gather: gather.clone(), index };
-            let ok: ReplyBytes = SmallVec::from_slice(b"+OK\r\n");
-            self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
-        }
-        RequestOutcome::PENDING
-    }
-
-    /// The quorum plan for deleting all keys of `vnode`, or the text of an error reply.
-    fn plan_flush(
-        &self,
-        vnode: VnodeId,
-        quorum_override: QuorumOverride,
-    ) -> Result<QuorumPlan, String> {
-        let (quorum, routes) = (self.cluster.strictest_at(vnode), &self.cluster.routes);
-        let coordinator = routes.route(vnode).coordinator;
-        if routes.has_home(vnode) && coordinator.is_none_or(|peer| routes.is_remote(peer)) {
-            return Err(AdmissionError::CoordinatorChanging.to_string());
-        }
-        let effective = quorum.effective(quorum_override, routes.replicas(vnode).len());
-        let effective = effective.map_err(|why| why.to_string())?;
-        check_quorum(routes.route(vnode).eligible, effective.w).map_err(|why| why.to_string())?;
-        Ok(QuorumPlan::replicas_only(effective, quorum.w))
-    }
-}
-
-/// FLUSHALL and FLUSHDB take SYNC or ASYNC, and nothing else.
-pub(super) fn has_valid_flush_args(args: &[&[u8]]) -> bool {
-    let is_mode =
-        |arg: &&[u8]| arg.eq_ignore_ascii_case(b"sync") || arg.eq_ignore_ascii_case(b"async");
-    args.len() <= 2 && args[1..].iter().all(is_mode)
-}
-
-/// Whether a flush of the database `only`, or of all, deletes `key`. Functions stay, as in Redis.
-pub(super) fn is_flushed(only: Option<Database>, key: &[u8]) -> bool {
-    match only {
-        Some(only) => only == Database::of(key),
-        None => Database::of(key) != Database::INTERNAL,
-    }
-}
-
-/// Whether the flush deletes every key of this vnode, and no other replica could resurrect one.
-pub(super) fn can_clear_vnode(only: Option<Database>, vnode: &VnodeWrite<'_>) -> bool {
-    let is_all_flushed = match only {
-        Some(only) => vnode.has_only_database(only),
-        None => vnode.live_in(Database::INTERNAL) == 0,
-    };
-    vnode.is_only_replica() && is_all_flushed
-}
-
-/// Deletes a vnode's keys, or those of one database. Returns the records for the other replicas.
-fn flush_vnode(
-    engine: &Engine,
-    keys: &mut VnodeWrite<'_>,
-    only: Option<Database>,
-    use_marker: bool,
-) -> CommandRecords {
-    let (mut records, actor) = (CommandRecords::default(), engine.actor());
-    // A tombstone may be of a delete that the other replicas still lack.
-    if only.is_some_and(|database| keys.live_in(database) == 0) && !keys.has_tombstones() {
-        return records;
-    }
-    if can_clear_vnode(only, keys) {
-        keys.clear_as_only_replica();
-    } else if use_marker
-        && !keys.is_only_replica()
-        && keys.clear_database(only, actor, &mut records.bytes)
-    {
-        if !records.bytes.is_empty() {
-            records.end_record();
-        }
-    } else {
-        for key in keys.read().live_keys().into_iter().filter(|key| is_flushed(only, key)) {
-            if keys.needs_load(&key, &Mutation::Delete)
-                && let Err(why) = keys.load_locked(&key)
-            {
-                engine.report_cold_read_error(engine.store.vnode_of(&key), &why);
-            } else if keys.apply(&key, &Mutation::Delete, actor, &mut records.bytes).is_ok() {
-                records.end_record();
-            }
-        }
-    }
-    records
 }

@@ -12,11 +12,14 @@ use crate::common::{ColdKeys, Request, VnodeRequest};
 use crate::engine::Engine;
 use crate::pubsub::PubSub;
 use kvorum_base::id::VnodeId;
+use kvorum_base::unlikely;
 use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::fast_path::FastPath;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::slot::slot_of;
 use kvorum_runtime::lock::Mutex;
+use kvorum_storage::store::cold_read::ReadMode;
+use kvorum_storage::store::overflow::fetch::{fetch_key, has_keys_on_disk};
 
 use super::group::GroupScope;
 use super::multi_key::MultiKeyCommand;
@@ -58,6 +61,31 @@ impl LocalExecutor {
         let is_in_vnode =
             |key| slot_of(key) == slot && self.role.locate(key, Some(slot)).vnode == vnode;
         keys.all(|index| is_in_vnode(request.args[index])).then_some(vnode)
+    }
+
+    /// Reads the keys of a request that have left memory. `Err` lists those that it has to wait for.
+    #[inline(always)]
+    pub(super) fn fetch_keys(
+        &self,
+        batch: &Batch,
+        task: VnodeRequest<'_, '_>,
+    ) -> Result<(), ColdKeys> {
+        if unlikely!(has_keys_on_disk(&self.engine.store)) {
+            self.fetch_each_key(batch, task)
+        } else {
+            Ok(())
+        }
+    }
+
+    #[inline(never)] // Common requests skip it.
+    fn fetch_each_key(&self, batch: &Batch, task: VnodeRequest<'_, '_>) -> Result<(), ColdKeys> {
+        let may_wait = batch.loads_under_locks || loads_on_demand(task.request);
+        let mode = if may_wait { ReadMode::Blocking } else { ReadMode::CachedOnly };
+        let keys = self.engine.keys_with_vnodes(task.request, task.vnode);
+        let left =
+            keys.filter(|&(vnode, key)| fetch_key(&self.engine.store, vnode, key, mode).is_err());
+        let left: ColdKeys = left.map(|(_, key)| key.to_vec()).collect();
+        if left.is_empty() { Ok(()) } else { Err(left) }
     }
 
     /// Returns `Err` with the request's cold keys, unless it has already waited for the disk.
@@ -109,6 +137,7 @@ impl LocalExecutor {
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
+        self.fetch_keys(batch, task)?;
         match task.request.is_multi_key() {
             true => MultiKeyCommand::with(self, task.request, |command| command.run(batch, out)),
             false => self.run_read(batch, task, out),

@@ -18,6 +18,7 @@ mod early_reply;
 mod eviction;
 pub mod explain;
 pub mod fan_out;
+mod flush;
 pub(super) mod forward;
 pub mod group;
 mod handover_queue;

@@ -180,9 +180,8 @@ pub(super) fn random_key(
         })
         .unwrap_or(0);
     let probe = |keys: &VnodeRead<'_>| {
-        let name =
-            (0..RANDOM_PROBES).find_map(|_| database.name(keys.key_in_random_bucket(random)?));
-        name.map(|name| out.bulk(name))
+        (0..RANDOM_PROBES)
+            .find_map(|_| database.name(&keys.key_at_random(random)?).map(|name| out.bulk(name)))
     };
     if source.read(vnodes[first], probe).flatten().is_some() {
         return;

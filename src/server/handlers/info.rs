@@ -389,6 +389,7 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
     text.field("number_of_cached_scripts", server.node.executor.local.scripting.scripts.count());
     text.field("mem_allocator", "jemalloc");
+    text.field("keys_on_disk", memory.keys_on_disk);
     text.field("hot_keys", memory.hot_keys);
     text.field("cold_keys", memory.cold_keys);
     text.counters(server, MetricSection::Memory);

@@ -130,6 +130,7 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
     let stats = engine.memory();
     set.gauge("hot_keys", "Keys and tombstones that are entirely in memory.", stats.hot_keys);
     set.gauge("cold_keys", "Keys whose value is only on disk.", stats.cold_keys);
+    set.gauge("keys_on_disk", "Cold keys that have left memory themselves.", stats.keys_on_disk);
     set.gauge("data_memory_bytes", "Memory of keys, values and tables.", stats.used);
     set.gauge("maxmemory_bytes", "The setting maxmemory; 0 if there is no limit.", stats.budget);
     set.gauge("paged_bytes", "Parts of large collections that are on disk.", stats.paged);

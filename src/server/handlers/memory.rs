@@ -76,8 +76,8 @@ fn advice(memory: &MemoryStats, heap: HeapStats, resident: u64) -> String {
     let excess = memory.used.saturating_sub(memory.budget);
     if memory.budget > 0 && is_large(excess) {
         issues += &format!(
-            "- Over the limit: the data exceeds maxmemory by {}. Values are moving to disk, unless \
-             the keys alone do not fit or the log cannot be written.\n",
+            "- Over the limit: the data exceeds maxmemory by {}. It is moving to disk, unless \
+             the index of the keys does not fit or the disk cannot be written.\n",
             format_bytes(excess)
         );
     }

@@ -12,13 +12,14 @@ pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLES_MAX: usize = 120;
 
 /// The metrics that the charts show.
-pub(crate) const SAMPLED_METRICS: [&str; 6] = [
+pub(crate) const SAMPLED_METRICS: [&str; 7] = [
     "uptime_seconds",
     "error_replies_total",
     "memory_used_bytes",
     "log_bytes",
     "hot_keys",
     "cold_keys",
+    "keys_on_disk",
 ];
 
 /// The counters at one time.

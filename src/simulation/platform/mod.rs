@@ -25,6 +25,7 @@ use kvorum_runtime::simulator::{self, Machine, ProcessId};
 use kvorum_runtime::{error, info};
 use kvorum_storage::log::disk::Disk;
 use kvorum_storage::log::tests::sim_disk::SimDisk;
+use kvorum_storage::store::overflow::eager_moves;
 
 use super::harness::nodes::{Addresses, Launch, WAN_ROUND_TRIP};
 
@@ -112,6 +113,7 @@ impl Testbed {
         if launch.regions == 0 && fastrand::u8(..4) == 0 {
             network::set_round_trip(Duration::from_millis(fastrand::u64(5..80)));
         }
+        eager_moves::IS_ENABLED.set(eager_moves::IS_ENABLED.get() || launch.moves_keys_out());
         Testbed::default()
     }
 

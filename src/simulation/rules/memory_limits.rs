@@ -82,7 +82,7 @@ fn request_runs_although_its_cold_values_displace_each_other() {
     });
 }
 
-fn info_field(cluster: &Cluster, node: usize, field: &str) -> usize {
+pub(super) fn info_field(cluster: &Cluster, node: usize, field: &str) -> usize {
     cluster.client(node).info("all", field).expect("INFO").parse().expect("a number")
 }
 

@@ -8,6 +8,7 @@ mod disk_stalls;
 mod early_replies;
 mod failover;
 mod hints;
+mod keys_on_disk;
 mod memory_limits;
 mod multi_key;
 mod names;

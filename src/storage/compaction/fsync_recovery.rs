@@ -28,6 +28,8 @@ use crate::log::syncer::LostRange;
 use crate::store::Store;
 use crate::store::block::{Block, TAGS};
 use crate::store::cold_read::ReadMode;
+use crate::store::overflow::hashes_of_tags;
+use crate::store::overflow::recall::recall_if;
 use crate::store::state_parts::StateOrigin;
 use crate::store::vnode_read::{fits_frame, record_of};
 use crate::store::vnode_write::VnodeWrite;
@@ -123,6 +125,7 @@ impl Store {
                 complete &= self.write(vnode, UnixMs(0), |keys| {
                     keys.reappend_if(tags, |block| may_be_lost(block, lost))
                 });
+                self.spill_if_needed(UnixMs(0));
                 if !log.drain(lost.lane, PENDING_MAX) {
                     return false;
                 }
@@ -177,6 +180,7 @@ impl VnodeWrite<'_> {
     /// key is cold or too large for one frame.
     fn reappend_if(&mut self, tags: Range<usize>, wanted: impl Fn(&Block) -> bool) -> bool {
         let wanted = |block: &Block| tags.contains(&usize::from(block.tag())) && wanted(block);
+        recall_if(self, hashes_of_tags(tags.clone()), &wanted);
         let mut complete = true;
         for at in self.table.buckets_of_tags(tags.clone()) {
             let Some(block) = self.table.block_at(at).filter(|block| wanted(block)) else {

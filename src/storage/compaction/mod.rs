@@ -37,6 +37,7 @@ mod generations;
 mod key_files;
 mod lane;
 mod large_values;
+mod overflow_pass;
 pub(super) mod rewrite;
 pub(super) mod segment_scan;
 pub mod snapshot;
@@ -66,6 +67,7 @@ use super::store::Store;
 
 use key_files::KeyFileWriter;
 use lane::LaneCompaction;
+use overflow_pass::OverflowShrinker;
 use rewrite::{LaneRewrite, RewriteStep};
 use segment_scan::{SegmentScan, SegmentScanError};
 
@@ -319,6 +321,7 @@ pub struct Compactor {
     lanes: Vec<LaneCompaction>,
     job: Option<CompactionJob>,
     key_files: KeyFileWriter,
+    shrinker: OverflowShrinker,
     requested_at: Option<Instant>,
     /// Maximum segment size, in bytes.
     segment_size: u32,
@@ -345,6 +348,7 @@ impl Compactor {
             lanes,
             job: None,
             key_files,
+            shrinker: OverflowShrinker::default(),
             requested_at: None,
             segment_size,
             lane_size_min: least,
@@ -353,20 +357,25 @@ impl Compactor {
 
     /// Removes the minimum lane size for compaction.
     #[cfg(test)]
-    pub(super) fn compact_small_lanes(&mut self) {
+    pub(crate) fn compact_small_lanes(&mut self) {
         self.lane_size_min = 0;
     }
 
     /// Does a bounded amount of work.
     pub fn step(&mut self) -> CompactionStep {
         self.take_request();
+        // A rewrite learns from an empty overflow that keys may have passed its cursor.
+        let is_rewriting = matches!(self.job, Some(CompactionJob::Rewrite(_)));
+        let has_shrunk = !is_rewriting && self.shrinker.step(&self.store);
         if self.job.is_none() {
             // The first parts of an unfinished state look dead, so they must not be in a job.
             let store = self.store.clone();
             let _no_unfinished_state = store.lock_off_lock_states();
             self.job = self.choose_job();
         }
-        if self.store.pages.as_ref().is_some_and(|pages| pages.shrink()) {
+        if has_shrunk && self.job.is_none()
+            || self.store.pages.as_ref().is_some_and(|pages| pages.shrink())
+        {
             return CompactionStep::Progress { bytes: 0 };
         }
         let Some(work) = self.job.take() else { return self.step_key_file() };
@@ -542,7 +551,7 @@ impl Compactor {
     }
 
     fn has_cold(&self, lane: usize) -> bool {
-        self.log.vnodes_of(lane).any(|vnode| self.store.counts(vnode).cold > 0)
+        self.log.vnodes_of(lane).any(|vnode| self.store.state(vnode).has_any_on_disk())
     }
 
     fn end_request(&mut self) {

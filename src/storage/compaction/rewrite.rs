@@ -112,7 +112,7 @@ enum RewriteBatch {
     Large(usize),
     /// Nothing was appended: this key must be moved off-lock.
     OffLock(Vec<u8>),
-    /// A key is cold, or its generation is not tracked.
+    /// A key is cold or may be in the overflow, or its generation is not tracked.
     Unavailable,
     /// A key exceeds the maximum frame size.
     TooLarge,
@@ -290,6 +290,9 @@ impl VnodeWrite<'_> {
         force_locked: bool,
         next: Option<RewriteCursor>,
     ) -> RewriteBatch {
+        if self.table.read().overflow().is_some() {
+            return RewriteBatch::Unavailable;
+        }
         found.iter().for_each(|&at| {
             self.table.block_at(at).into_iter().for_each(|block| prefetch_start(block))
         });

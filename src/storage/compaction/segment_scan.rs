@@ -25,6 +25,7 @@ use crate::log::position::LogPosition;
 use crate::log::scan::{FrameScanner, ScanItem};
 use crate::log::{CommitPoint, Log, LogError, SegmentInfo};
 use crate::store::Store;
+use crate::store::overflow::fetch::{fetch_for_frames, has_keys_on_disk};
 use crate::store::vnode_write::VnodeWrite;
 use kvorum_base::id::VnodeId;
 use kvorum_base::prefetch::prefetch;
@@ -34,6 +35,7 @@ use kvorum_value::record;
 
 use super::key_files::{SegmentReader, scan};
 use super::large_values::needs_off_lock_move;
+use super::overflow_pass::OverflowRelog;
 
 /// Maximum frames checked per acquisition of a vnode's lock.
 const LOCKED_FRAMES_MAX: usize = 64;
@@ -172,6 +174,7 @@ pub(crate) struct SegmentScan {
     scan: FrameScanner<SegmentReader>,
     /// Per vnode, the position of its last clear: frames in earlier segments are dead.
     cleared: Vec<LogPosition>,
+    relog: OverflowRelog,
     batch: ScanBatch,
     unwritten: UnwrittenBytes,
     /// Move the next very large collection under the lock, because the off-lock move failed.
@@ -215,6 +218,7 @@ impl SegmentScan {
             is_group: log.has_entries(),
             scan: scan(log, lane, number, len),
             cleared: store.clear_positions(),
+            relog: OverflowRelog::new(log, store, lane, number),
             batch: ScanBatch::default(),
             unwritten: UnwrittenBytes::default(),
             force_locked: false,
@@ -298,6 +302,10 @@ impl SegmentScan {
         let mut has_space = true;
         batch.prefetch_keys(store, run.len());
         run.iter().for_each(|found| prefetch(scan.payload(found.offset, found.len).as_ptr()));
+        if has_keys_on_disk(store) {
+            let frames = run.iter().map(|found| (found.hash, found.len));
+            fetch_for_frames(store, (vnode, segment.number), frames)?;
+        }
         let process = |keys: &mut VnodeWrite<'_>| {
             let began = Instant::now();
             for found in &run {
@@ -364,6 +372,17 @@ impl SegmentScan {
     ) -> Result<Option<usize>, SegmentScanError> {
         if self.must_write() {
             self.unwritten.write_out(log).map_err(io::Error::other)?;
+        }
+        if has_keys_on_disk(store) {
+            store.spill_if_needed(UnixMs(0));
+        }
+        if self.is_group && !self.relog.is_done() && !leaves_space_for_seals(log, 2 * UNWRITTEN_MAX)
+        {
+            self.relog.cancel();
+        }
+        if let Some((vnode, bytes)) = self.relog.step(store)? {
+            self.unwritten.record(log, vnode, bytes);
+            return Ok(Some(bytes));
         }
         if self.batch.is_done() && !self.fill(store)? {
             return Ok(None);

@@ -61,6 +61,10 @@ const CRC_AT: usize = PREFACE_SIZE - 4;
 /// A key file is only worth keeping if its segment is at least this many times larger.
 const SIZE_RATIO_MIN: u32 = 4;
 
+/// The rows may be ahead of that ratio by so many bytes of the segment. Otherwise those of small keys
+/// would take much memory before they are discarded.
+const SAMPLE_SIZE: u32 = 4 << 20;
+
 /// Values up to this length stay in the key file, since a stub would hardly be smaller.
 const INLINE_VALUE_MAX: usize = 32;
 
@@ -182,7 +186,8 @@ impl KeyFileBuilder {
                 self.rows.put_bytes(payload);
             }
         }
-        self.rows.len() <= (self.segment_len / SIZE_RATIO_MIN) as usize
+        let judged = self.end.saturating_add(SAMPLE_SIZE).min(self.segment_len);
+        self.rows.len() <= (judged / SIZE_RATIO_MIN) as usize
     }
 
     fn begin_row(&mut self, vnode: VnodeId, gap: u32) {

@@ -18,6 +18,9 @@ use crate::store::accounting::BlockStats;
 use crate::store::block::{Block, Encoding};
 use crate::store::cold_read::ColdRecord;
 use crate::store::large_change::replay_large;
+use crate::store::overflow::Overflow;
+use crate::store::overflow::key_sweep::WHOLE_SIZE_MAX;
+use crate::store::overflow::recall::recall;
 use crate::store::packed_change::replay_packed;
 use crate::store::state_parts::StateOrigin;
 use crate::store::vnode_read::fits_frame;
@@ -225,7 +228,13 @@ impl VnodeWrite<'_> {
         if position < self.vnode.cleared_at {
             return false;
         }
-        let Some(block) = self.find(hash, key) else { return false };
+        let table = self.table.read();
+        let needs = |it: &Overflow| it.may_need_frame(hash, position.segment, payload.len());
+        let found = match table.overflow().is_some_and(needs) {
+            true => table.find(hash, key),
+            false => table.find_resident(hash, key),
+        };
+        let Some(block) = found else { return false };
         match (block.encoding(), block.position()) {
             (Encoding::Entry(_) | Encoding::Large(_), base) => position >= base.unwrap_or_default(),
             (_, Some(at)) => kind == FrameKind::State && position == at,
@@ -246,6 +255,14 @@ impl VnodeWrite<'_> {
         );
         let KeyFrame { hash, key, payload, .. } = *frame;
         let (journal, generation) = (self.journal, self.generation());
+        // With its value, it spares the next scan the lookups of all frames of its size.
+        if self.vnode.has_keys_on_disk()
+            && recall(&mut self.table, (self.vnode, self.store), hash, key)
+            && payload.len() <= key.len() + WHOLE_SIZE_MAX
+            && let Some(cold) = self.find(hash, key).and_then(ColdRecord::of)
+        {
+            self.install_loaded(&cold, payload);
+        }
         let found = self.table.find_to_move(hash, key);
         let Some(block) = found else { return true };
         if !fits_frame(block) {

@@ -12,6 +12,7 @@
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -109,6 +110,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// Preallocates space so that writes below `len` do not fail with a full disk, without changing
     /// the length. Returns `Ok` on file systems that do not support this.
     fn reserve(&self, len: u64) -> io::Result<()>;
+    /// Frees the disk space of bytes that will not be read again, where the file system can.
+    fn discard(&self, bytes: Range<u64>) -> io::Result<()>;
     /// Makes all written data and the length durable.
     fn sync(&self) -> io::Result<()>;
     /// Whether the file has other hard links, for example in a snapshot.
@@ -298,6 +301,10 @@ impl DiskFile for RealFile {
 
     fn reserve(&self, len: u64) -> io::Result<()> {
         file_calls::reserve(&self.0, len)
+    }
+
+    fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
+        file_calls::discard(&self.0, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 
 /// Reads only what needs no disk access; `None` if that is not all of `buffer`.
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
@@ -45,5 +46,20 @@ pub(super) fn reserve(file: &File, len: u64) -> io::Result<()> {
 /// As on a file system that cannot reserve space, a full disk shows at the write.
 #[cfg(not(all(target_os = "linux", not(feature = "portable"))))]
 pub(super) fn reserve(_: &File, _: u64) -> io::Result<()> {
+    Ok(())
+}
+
+/// Punches a hole in a file.
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+pub(super) fn discard(file: &File, bytes: Range<u64>) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
+
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    Ok(fallocate(file, flags, bytes.start, bytes.end - bytes.start)?)
+}
+
+/// The space stays allocated until it is used again.
+#[cfg(not(all(target_os = "linux", not(feature = "portable"))))]
+pub(super) fn discard(_: &File, _: Range<u64>) -> io::Result<()> {
     Ok(())
 }

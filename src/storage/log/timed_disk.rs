@@ -5,6 +5,7 @@
 //! process is not blamed on the disk.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -182,6 +183,10 @@ impl DiskFile for TimedFile {
 
     fn reserve(&self, len: u64) -> io::Result<()> {
         timed(ACCESS, || self.file().reserve(len))
+    }
+
+    fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
+        timed(ACCESS, || self.file().discard(bytes))
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -856,11 +856,18 @@ impl Block {
 
     /// Clears the access flags. Returns whether the block was accessed since the last call, or was
     /// just loaded.
-    pub(super) fn take_visited(&mut self) -> bool {
-        let slot = self.0.get_mut();
-        let visited = *slot & (VISITED | JUST_LOADED) != 0;
-        *slot &= !(VISITED | JUST_LOADED);
+    pub(super) fn take_visited(&self) -> bool {
+        let visited = self.slot() & (VISITED | JUST_LOADED) != 0;
+        if visited {
+            self.0.fetch_and(!(VISITED | JUST_LOADED), Ordering::Relaxed);
+        }
         visited
+    }
+
+    /// Appends the [image](BlockImage) of a block that is not large.
+    pub(super) fn write_image(&self, out: &mut Vec<u8>) {
+        out.push(self.slot() & (COLD | LOCATED));
+        out.extend_from_slice(self.bytes(self.header()));
     }
 
     /// Marks the block as just loaded for a command that has yet to access it.
@@ -880,5 +887,50 @@ impl Drop for Block {
         let layout = layout_of(header.end);
         // SAFETY: allocated with this layout, and this block is its only owner.
         unsafe { alloc::dealloc(self.start().as_ptr(), layout) }
+    }
+}
+
+/// A block outside of its allocation: its slot's COLD and LOCATED flags, then its bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct BlockImage<'a> {
+    layout: BlockLayout,
+    bytes: &'a [u8],
+}
+
+impl<'a> BlockImage<'a> {
+    /// # Panics
+    /// Unless its header matches its length, and it has no address. So no image makes an unsound
+    /// block.
+    #[inline]
+    pub(super) fn parse(image: &'a [u8]) -> BlockImage<'a> {
+        let (slot, bytes, at) = (image[0] & (COLD | LOCATED), &image[1..], &mut 1);
+        let [key_len, body_len] = [WIDE_KEY, WIDE_BODY].map(|wide| match bytes[0] & wide {
+            0 => usize::from(take::<1>(bytes, at)[0]),
+            _ => u32::from_ne_bytes(take(bytes, at)) as usize,
+        });
+        let layout = BlockLayout::new(bytes[0], slot, key_len, body_len);
+        assert!(layout.flags & LARGE == 0 && layout.end == bytes.len(), "the image of a block");
+        BlockImage { layout, bytes }
+    }
+
+    pub(super) fn key(self) -> &'a [u8] {
+        &self.bytes[self.layout.key..self.layout.body]
+    }
+
+    /// The segment of its [position](Block::position); 0 if it has none.
+    pub(super) fn segment(self) -> u32 {
+        match self.layout.slot & LOCATED {
+            0 => 0,
+            _ => self.layout.read_position(self.bytes).segment,
+        }
+    }
+
+    /// The length of its body, if that is only in the log.
+    pub(super) fn cold_len(self) -> Option<usize> {
+        (self.layout.slot & COLD != 0).then_some(self.layout.body_len)
+    }
+
+    pub(super) fn to_block(self, hash: u64) -> Block {
+        Block::allocate(hash, self.layout, |out| out.copy_from_slice(self.bytes))
     }
 }

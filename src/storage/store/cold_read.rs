@@ -7,6 +7,8 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
+use super::overflow::fetch::{fetch_key, fetch_locked, read_blocking, read_cached};
+use super::overflow::recall::recall;
 use crate::log::Log;
 use crate::log::frame::HEADER_SIZE;
 use crate::log::position::LogPosition;
@@ -83,7 +85,7 @@ impl ColdRecord {
 }
 
 /// Whether a loaded record matches the cold block.
-enum LoadCheck {
+pub(crate) enum LoadCheck {
     /// It matches, or the key is no longer cold.
     Done,
     /// The key has changed or moved: retry.
@@ -113,6 +115,13 @@ impl Store {
     pub fn load(&self, vnode: VnodeId, key: &[u8], now: UnixMs, mode: ReadMode) -> LoadOutcome {
         let mut missed = None;
         loop {
+            match fetch_key(self, vnode, key, mode) {
+                Ok(()) => {}
+                Err(why) if why.kind() == io::ErrorKind::WouldBlock => {
+                    return LoadOutcome::WouldBlock;
+                }
+                Err(why) => return LoadOutcome::Failed(why),
+            }
             let cold = self.read(vnode, now, |keys| keys.cold_record(key));
             let (Some(cold), Some(log)) = (cold, self.log()) else { return LoadOutcome::Done };
             match read(log, vnode, &cold, mode) {
@@ -191,6 +200,12 @@ impl VnodeRead<'_> {
         self.cold_record(key).map(|cold| cold.size)
     }
 
+    /// The same, but `None` instead of waiting for the disk.
+    pub fn known_cold_size(&self, key: &[u8]) -> Option<usize> {
+        fetch_locked(self.table, (self.seed.hash_key(key), key), &read_cached).ok()?;
+        self.cold_size(key)
+    }
+
     fn cold_record(&self, key: &[u8]) -> Option<ColdRecord> {
         ColdRecord::of(self.find(self.seed.hash_key(key), key)?)
     }
@@ -229,6 +244,7 @@ impl VnodeWrite<'_> {
     /// # Errors
     /// The value cannot be read. The key is still cold.
     pub fn load_locked(&mut self, key: &[u8]) -> io::Result<()> {
+        fetch_locked(self.table.read(), (self.seed().hash_key(key), key), &read_blocking)?;
         let cold = self.read().cold_record(key);
         let (Some(cold), Some(log)) = (cold, self.store.log()) else { return Ok(()) };
         let payload = read(log, self.journal.vnode, &cold, ReadMode::Blocking)?;
@@ -238,9 +254,10 @@ impl VnodeWrite<'_> {
         }
     }
 
-    fn install_loaded(&mut self, cold: &ColdRecord, payload: &[u8]) -> LoadCheck {
+    pub(crate) fn install_loaded(&mut self, cold: &ColdRecord, payload: &[u8]) -> LoadCheck {
         let (key, seed) = (&cold.key[..], self.seed());
         let hash = seed.hash_key(key);
+        recall(&mut self.table, (self.vnode, self.store), hash, key);
         let found = self.table.find_to_move(hash, key);
         let Some(block) = found.filter(|block| block.is_cold()) else {
             return LoadCheck::Done;

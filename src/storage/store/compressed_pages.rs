@@ -166,8 +166,8 @@ impl VnodeWrite<'_> {
     /// chunks.
     fn compress_chunks(&mut self, hash: u64, pages: &Arc<dyn PageStore>) -> bool {
         let seed = self.seed();
-        let found = self.table.get(hash, |(block, _)| block.has_hash(seed, hash));
-        let key = found.map(|(block, _)| block.key().to_vec()).unwrap_or_default();
+        let found = self.table.get_resident(hash, |block| block.has_hash(seed, hash));
+        let key = found.map(|block| block.key().to_vec()).unwrap_or_default();
         let block = self.table.find_to_move(hash, &key).filter(|block| {
             block
                 .large_ref()

@@ -144,8 +144,8 @@ impl VnodeWrite<'_> {
     /// longer counts as patched.
     fn take_rested_string(&mut self, hash: u64) -> Option<(Vec<u8>, Dot, PackedBuf)> {
         let seed = self.seed();
-        let block = self.table.get(hash, |(block, _)| block.has_hash(seed, hash));
-        let rested = block.and_then(|(block, _)| {
+        let block = self.table.get_resident(hash, |block| block.has_hash(seed, hash));
+        let rested = block.and_then(|block| {
             let (dot, value) = block.large_ref()?.uncompressed_string()?;
             Some((block.key().to_vec(), dot, value))
         });

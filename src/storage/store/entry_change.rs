@@ -109,13 +109,13 @@ impl VnodeWrite<'_> {
         #[cfg(test)]
         super::tests::in_place::HAS_DECODED.set(true);
         let (seed, defers_digest) = (self.seed(), self.store.is_single_node());
-        let mut block = self.table.find_mut(hash, key, &mut self.vnode.scans);
+        let mut block = self.table.find_mut(hash, key, self.vnode, self.store);
         if block
             .as_deref()
             .is_some_and(|block| block.is_wide_plain() && long_plain(block).is_some())
         {
             self.convert_long_plain(hash, key);
-            block = self.table.find_mut(hash, key, &mut self.vnode.scans);
+            block = self.table.find_mut(hash, key, self.vnode, self.store);
         }
         let base = block.as_ref().map(|block| block.position().unwrap_or_default());
         let changed = ChangedKey { hash, key, journal: self.journal, base };

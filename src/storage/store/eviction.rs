@@ -15,6 +15,8 @@ use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering::Relaxed}
 use bytes::BytesMut;
 use fastrand::Rng;
 
+use super::overflow::Overflow;
+use super::overflow::key_sweep::can_move_keys;
 use crate::log::compaction_policy::{DEAD_PERCENT_DEFAULT, dead_percent_within};
 use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use kvorum_base::id::{Actor, VnodeId};
@@ -150,12 +152,14 @@ impl Store {
                 (keys + counts.live, blocks + counts.key_count, log + counts.stored);
         }
         // A tombstone is about as large as the stub of a cold key.
-        let stubs = self.min_memory().saturating_sub(self.table_memory());
+        let stubs =
+            self.min_memory().saturating_sub(self.table_memory() + self.overflow.index_memory());
+        let resident = blocks.saturating_sub(self.overflow.keys()).max(1);
         let state = &self.eviction;
         let tables = self.table_memory().saturating_sub(state.access_table_bytes.load(Relaxed));
-        let tombstone_size = stubs / blocks.max(1);
+        let tombstone_size = stubs / resident;
         state.tombstone_size.store(tombstone_size, Relaxed);
-        state.table_share.store(tables / blocks.max(1), Relaxed);
+        state.table_share.store(tables / resident, Relaxed);
         state.tombstones.store((blocks - keys) as isize, Relaxed);
         let tombstones = (blocks - keys) * tombstone_size;
         let log = log.saturating_sub(tombstones);
@@ -163,7 +167,14 @@ impl Store {
     }
 
     fn data_memory(&self, spills: bool) -> usize {
-        let all = if spills { self.min_memory() } else { self.used() };
+        // Sweeps begin only at the budget, so keys may exceed it a little.
+        let is_stuck = || self.is_full() && self.min_memory() / 17 * 16 > self.sweep.budget();
+        let all = match spills {
+            true if can_move_keys(self) && !is_stuck() => return self.overflow.index_memory(),
+            true => self.min_memory(),
+            // A cache is not meant to have keys on disk, but its restart may leave some there.
+            false => self.used() + self.overflow.bytes(),
+        };
         all.saturating_sub(self.eviction.tombstone_bytes())
     }
 
@@ -201,7 +212,8 @@ impl Store {
     /// Keeps the access statistics of about `keys` keys from now on; `None` if no policy needs them.
     pub fn track_accesses(&self, keys: Option<usize>, prefers_frequent: bool) {
         self.eviction.is_by_use.store(keys.is_some(), Relaxed);
-        let bytes = self.sweep.accesses.fit(keys.unwrap_or(0), prefers_frequent);
+        let resident = keys.unwrap_or(0).saturating_sub(self.overflow.keys());
+        let bytes = self.sweep.accesses.fit(resident, prefers_frequent);
         self.resize_tables(self.eviction.access_table_bytes.swap(bytes, Relaxed), bytes);
     }
 
@@ -364,7 +376,7 @@ impl<'a> VnodeRead<'a> {
         }
     }
 
-    /// Adds the evictable keys of some adjacent buckets to `sample`.
+    /// Adds the evictable keys of some adjacent buckets, or rows of the overflow, to `sample`.
     fn draw(
         &self,
         vnode: VnodeId,
@@ -378,8 +390,11 @@ impl<'a> VnodeRead<'a> {
             let drawn = first..first + BUCKETS_PER_DRAW.min(buckets);
             drawn.filter_map(|at| self.table.block_in(at % buckets))
         };
+        let is_drawn = |it: &&Overflow| random.usize(..self.key_count().max(1)) < it.len();
+        let on_disk = self.table.overflow().filter(is_drawn);
+        let on_disk = on_disk.map(|overflow| overflow.sample(BUCKETS_PER_DRAW, random));
         blocks().for_each(super::table::prefetch_start);
-        for block in blocks() {
+        for block in blocks().filter(|_| on_disk.is_none()).chain(on_disk.iter().flatten()) {
             let hash = self.seed.hash_key(block.key());
             if let Some((order, rank)) = self.rank(block, hash, policy_of) {
                 let shuffled = Rng::with_seed(hash ^ salt).u64(..);
@@ -433,17 +448,19 @@ impl VnodeWrite<'_> {
         out: &mut BytesMut,
     ) -> EvictOutcome {
         let (Victim { order, rank, hash, .. }, reading) = (victim, self.read());
-        let found = reading.table.get(hash, |(block, _)| block.has_hash(reading.seed, hash));
+        let found = reading.table.get(hash, |block| block.has_hash(reading.seed, hash));
         let is_due = |block| {
             reading.rank(block, hash, policy_of).is_some_and(|now| now.0 == order && now.1 <= rank)
         };
-        let Some((block, _)) = found.filter(|(block, _)| is_due(block)) else {
+        let Some(block) = found.filter(|block| is_due(block)) else {
             return EvictOutcome::Spared;
         };
         let key = block.key().to_vec();
         if self.needs_load(&key, &Mutation::Delete) {
             return EvictOutcome::Cold(key);
         }
+        // Its row counts toward `maxdisk` too, but not three times as its frame does.
+        let row = reading.table.find_resident(hash, &key).map_or(block.size() / 2, |_| 0);
         let (stored, _no_touch) = (self.vnode.stored, TouchGuard::set(false));
         if self.apply(&key, &Mutation::Delete, actor, out).is_err() {
             return EvictOutcome::Spared;
@@ -451,7 +468,7 @@ impl VnodeWrite<'_> {
         let state = &self.store.eviction;
         let uncounted =
             usize::from(!self.vnode.is_only_replica) * state.tombstone_size.load(Relaxed);
-        let freed = (stored + uncounted).saturating_sub(self.vnode.stored);
+        let freed = (stored + uncounted + row).saturating_sub(self.vnode.stored);
         state.log_excess.fetch_sub(freed.max(key.len()) as isize, Relaxed);
         self.store.sweep.accesses.forget(hash);
         EvictOutcome::Evicted(key)

@@ -1,7 +1,7 @@
 //! Active expiry of keys and hash fields. A hash is deleted with its last field.
 //!
 //! Invariant: code that takes a key from the [expiry index](super::expiry_index) puts it back as
-//! long as any part of the key has an expiry.
+//! long as any part of the key has an expiry, and the key is resident.
 
 use std::iter;
 
@@ -18,6 +18,7 @@ use super::VnodeState;
 use super::accounting::decoded;
 use super::block::{Block, ColdEntry, Encoding};
 use super::gc_watermark::{SLICE_MS, whole_expiry};
+use super::overflow::due_keys::recall_due_keys;
 use super::spill::can_expire_partly;
 use super::table::PREFETCH_BATCH;
 use super::vnode_read::{first_expiry_of, is_alive, last_written};
@@ -112,6 +113,9 @@ impl VnodeWrite<'_> {
         lookahead_ms: u64,
         mut on_expired: impl FnMut(&[u8], UnixMs),
     ) -> Vec<Vec<u8>> {
+        if !self.vnode.expiry_index.is_due(due) {
+            recall_due_keys(self, due);
+        }
         let mut expired = Vec::new();
         for _ in 0..CHECKS_PER_LOCK / PREFETCH_BATCH {
             let VnodeState { expiry_index, gc, .. } = &mut *self.vnode;
@@ -140,7 +144,7 @@ impl VnodeWrite<'_> {
         on_expired: &mut impl FnMut(&[u8], UnixMs),
     ) -> Option<Vec<u8>> {
         let (seed, now) = (self.seed(), self.now);
-        let (block, _) = self.table.get(hash, |(block, _)| block.has_hash(seed, hash))?;
+        let block = self.table.get_resident(hash, |block| block.has_hash(seed, hash))?;
         let at = first_expiry_of(block)?;
         // A key whose expiry precedes its last write expires with that write, whichever clock is
         // used.

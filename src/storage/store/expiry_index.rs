@@ -102,6 +102,15 @@ impl ExpiryIndex {
         }
     }
 
+    /// Drops the keys that are not `wanted`.
+    pub(super) fn retain(&mut self, wanted: impl Fn(u64) -> bool) {
+        self.slices.retain(|_, slice| {
+            slice.retain(|&hash| wanted(hash));
+            slice.shrink_to_fit();
+            !slice.is_empty()
+        });
+    }
+
     /// Whether any key is due for a check by `now`.
     pub(super) fn is_due(&self, now: UnixMs) -> bool {
         self.slices.first_key_value().is_some_and(|(key, _)| key >> PART_BITS <= now.0)

@@ -30,9 +30,11 @@ use kvorum_value::record::Record;
 use kvorum_value::view::ViewValue;
 
 use super::Store;
-use super::accounting::{BlockStats, LastWrites};
+use super::accounting::{BlockStats, LastWrites, decoded};
 use super::block::{Block, Encoding};
 use super::cold_read::ColdRecord;
+use super::overflow::hashes_of_tags;
+use super::overflow::recall::{recall_if, tag_batches};
 use super::vnode_read::context_of;
 use super::vnode_set::VnodeSet;
 use super::vnode_write::VnodeWrite;
@@ -204,6 +206,16 @@ fn is_covered(block: &Block, seen: &CausalContext) -> bool {
     }
 }
 
+/// Whether `seen` may cover any write of a key.
+fn may_lose_writes(block: &Block, seen: &CausalContext) -> bool {
+    match block.encoding() {
+        _ if is_covered(block, seen) => true,
+        Encoding::Plain(_) | Encoding::ColdPlain(_) => false,
+        Encoding::Entry(bytes) => decoded(bytes).drop_flushed(seen),
+        Encoding::Large(_) | Encoding::ColdEntry(_) => true,
+    }
+}
+
 impl VnodeWrite<'_> {
     /// Flushes one database or all, and appends the marker's record for the other replicas. Returns
     /// `false`, having done nothing, if the causal context of some key is only on disk.
@@ -284,7 +296,7 @@ impl VnodeWrite<'_> {
     fn internal_survivors(&self) -> FlushSurvivors {
         let seed = self.seed();
         let find = |&hash: &u64| {
-            let (block, _) = self.table.get(hash, |(block, _)| block.has_hash(seed, hash))?;
+            let block = self.table.get(hash, |block| block.has_hash(seed, hash))?;
             Some(block.key().to_vec())
         };
         FlushSurvivors {
@@ -342,15 +354,24 @@ impl VnodeWrite<'_> {
         if !survivors.others {
             return self.clear_except_internal(survivors.internal);
         }
-        let in_scope = self.table.blocks().filter(|block| is_in_scope(scope, block.key()));
-        let keys: Vec<(bool, Vec<u8>)> =
-            in_scope.map(|block| (is_covered(block, seen), block.key().to_vec())).collect();
-        for (is_seen, key) in keys {
-            let hash = self.seed().hash_key(&key);
-            if is_seen {
-                self.remove(hash, &key);
-            } else {
-                self.clear_part(hash, &key, seen);
+        let is_flushed =
+            |block: &Block| is_in_scope(scope, block.key()) && may_lose_writes(block, seen);
+        for tags in tag_batches(self.vnode) {
+            recall_if(self, hashes_of_tags(tags.clone()), &is_flushed);
+            let mut keys = Vec::new();
+            let mut add = |block: &Block| {
+                if is_in_scope(scope, block.key()) {
+                    keys.push((is_covered(block, seen), block.key().to_vec()));
+                }
+            };
+            self.table.visit_resident(|tag| tags.contains(&tag.into()), &mut add);
+            for (is_seen, key) in keys {
+                let hash = self.seed().hash_key(&key);
+                if is_seen {
+                    self.remove(hash, &key);
+                } else {
+                    self.clear_part(hash, &key, seen);
+                }
             }
         }
         self.shrink_if_sparse();

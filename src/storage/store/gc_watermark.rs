@@ -188,16 +188,27 @@ impl VnodeGc {
         now.0.saturating_sub(if self.is_expiry_urgent { 0 } else { WATERMARK_TIMEOUT_MS })
     }
 
+    /// The first slice of expired keys that has waited too long, and that the watermark has not
+    /// reached.
+    fn overdue_slice(&self, now: UnixMs) -> Option<u64> {
+        let [_, reached] = (!self.expired.is_empty()).then(|| self.slice_limits())?;
+        let (&slice, _) = self.expired.range(reached..).next()?;
+        (slice < self.overdue_ms(now) / SLICE_MS.get()).then_some(slice)
+    }
+
     /// Takes an expired key that has waited too long for the watermark.
     pub(super) fn take_overdue(&mut self, now: UnixMs) -> Option<u64> {
-        let top = self.overdue_ms(now) / SLICE_MS.get();
-        take_before(&mut self.expired, top)
+        let slice = self.overdue_slice(now)?;
+        let hash = self.expired.get_mut(&slice)?.pop();
+        if self.expired[&slice].is_empty() {
+            self.expired.remove(&slice);
+        }
+        hash
     }
 
     /// Whether any expired key has waited too long for the watermark.
     pub(super) fn is_overdue(&self, now: UnixMs) -> bool {
-        let first = self.expired.first_key_value();
-        first.is_some_and(|(&slice, _)| slice < self.overdue_ms(now) / SLICE_MS.get())
+        self.overdue_slice(now).is_some()
     }
 
     /// The distinct hashes of keys that may have expired by `now` and wait for the watermark. Each
@@ -239,9 +250,8 @@ impl VnodeRead<'_> {
                 && whole_expiry(block).is_some_and(|end| end <= self.now)
                 && is_alive(&block.encoding())
         };
-        let block_of =
-            |&hash: &u64| self.table.get(hash, |(block, _)| block.has_hash(self.seed, hash));
-        hashes.iter().filter_map(block_of).filter(|(block, _)| is_expired(block)).count()
+        let block_of = |&hash: &u64| self.table.get(hash, |block| block.has_hash(self.seed, hash));
+        hashes.iter().filter_map(block_of).filter(|block| is_expired(block)).count()
     }
 }
 
@@ -277,12 +287,15 @@ impl VnodeWrite<'_> {
     }
 
     /// Whether a key that fully expires at `whole_expiry` can still be expected to be dropped by
-    /// the watermark.
+    /// the watermark. If that has passed it, the coordinator may have dropped it, and will send no
+    /// delete.
     pub(super) fn can_wait_for_watermark(&self, whole_expiry: Option<UnixMs>) -> bool {
+        let gc = &self.vnode.gc;
         let is_early = |end: UnixMs| end.0.saturating_add(WATERMARK_TIMEOUT_MS) > self.now.0;
+        let is_passed = |end: UnixMs| end.0 / SLICE_MS.get() < gc.slice_limits()[1];
         !self.vnode.is_only_replica
-            && !self.vnode.gc.is_expiry_urgent
-            && whole_expiry.is_some_and(is_early)
+            && whole_expiry
+                .is_some_and(|end| is_early(end) && !gc.is_expiry_urgent || is_passed(end))
     }
 
     /// Leaves such a key to the watermark. If that does not rise in time, the key is
@@ -316,8 +329,8 @@ impl VnodeWrite<'_> {
 
     fn drop_if_expired(&mut self, hash: u64) -> bool {
         let (seed, watermark) = (self.seed(), self.vnode.gc.watermark.common());
-        let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
-        let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
+        let matches_hash = |block: &Block| block.has_hash(seed, hash);
+        let Some(block) = self.table.get(hash, matches_hash) else { return false };
         let (whole, key) = (whole_expiry(block), block.key().to_vec());
         if whole.is_some_and(|end| Hlc::at(end) <= watermark) {
             self.drop_below_watermark(hash, &key);
@@ -351,8 +364,8 @@ impl VnodeWrite<'_> {
 
     fn purge_if_tombstone(&mut self, hash: u64) -> bool {
         let (seed, watermark) = (self.seed(), &self.vnode.gc.watermark);
-        let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
-        let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
+        let matches_hash = |block: &Block| block.has_hash(seed, hash);
+        let Some(block) = self.table.get(hash, matches_hash) else { return false };
         let (last, key) = (last_written(block), block.key().to_vec());
         let awaits_common = (last > watermark.common()).then_some((None, last));
         let awaits_author = |entry: &Entry| {

@@ -84,7 +84,7 @@ fn change_element<'r, E>(
 ) -> Option<Result<(), E>> {
     let (seed, hashes) = (keys.seed(), !keys.store.is_single_node());
     let horizon = keys.expiry_horizon();
-    let block = keys.table.find_mut(hash, key, &mut keys.vnode.scans)?;
+    let block = keys.table.find_mut(hash, key, keys.vnode, keys.store)?;
     // The first change after a State frame has to be noted in the block.
     if block.has_no_deltas() || keys.vnode.concurrent_rewrite.is_some() {
         return None;

@@ -10,6 +10,7 @@ use kvorum_value::view::ValueKind;
 
 use super::Store;
 use super::block::{Block, Encoding};
+use super::vnode_read::VnodeRead;
 
 /// Buckets that are read under one lock.
 const BUCKETS_PER_STEP: usize = 2_048;
@@ -45,27 +46,35 @@ impl Store {
         count: usize,
         largest: &mut Vec<SizedKey>,
     ) {
-        for first in (0..).step_by(BUCKETS_PER_STEP) {
-            let has_more = self.read(vnode, now, |keys| {
-                let end = keys.table.buckets().min(first + BUCKETS_PER_STEP);
-                for block in (first..end).filter_map(|at| keys.table.block_in(at)) {
-                    let (key, bytes) = (block.key(), value_size(block));
-                    if largest.get(count - 1).is_none_or(|last| last.bytes < bytes)
-                        && Database::of(key) != Database::INTERNAL
-                        && flush_marker_scope(key).is_none()
-                        && largest.iter().all(|known| known.key != key)
-                        && let Some(view) = keys.view_of(block)
-                    {
-                        largest.push(SizedKey { key: key.to_vec(), kind: view.kind, bytes });
-                        largest.shared_sort_by_key(|known| Reverse(known.bytes));
-                        largest.truncate(count);
-                    }
-                }
-                end < keys.table.buckets()
-            });
-            if !has_more {
-                return;
+        let mut add = |keys: &VnodeRead<'_>, block: &Block| {
+            let (key, bytes) = (block.key(), value_size(block));
+            if largest.get(count - 1).is_none_or(|last| last.bytes < bytes)
+                && Database::of(key) != Database::INTERNAL
+                && flush_marker_scope(key).is_none()
+                && largest.iter().all(|known| known.key != key)
+                && let Some(view) = keys.view_of(block)
+            {
+                largest.push(SizedKey { key: key.to_vec(), kind: view.kind, bytes });
+                largest.shared_sort_by_key(|known| Reverse(known.bytes));
+                largest.truncate(count);
             }
+        };
+        let mut next_bucket = Some(0);
+        while let Some(first) = next_bucket {
+            next_bucket = self.read(vnode, now, |keys| {
+                let end = keys.table.buckets().min(first + BUCKETS_PER_STEP);
+                (first..end).filter_map(|at| keys.table.block_in(at)).for_each(|it| add(keys, it));
+                (end < keys.table.buckets()).then_some(end)
+            });
+        }
+        let mut next_hash = Some(0u64);
+        while let Some(first) = next_hash {
+            next_hash = self.read(vnode, now, |keys| {
+                let overflow = keys.table.overflow()?;
+                let last = first.saturating_add(overflow.width_of(BUCKETS_PER_STEP));
+                overflow.visit_blocks(first..=last, &|_| true, &mut |block| add(keys, block));
+                last.checked_add(1)
+            });
         }
     }
 }

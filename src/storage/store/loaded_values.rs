@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::overflow::fetch::{fetch_locked, read_blocking};
 use crate::log::position::LogPosition;
 
 use super::block::Block;
@@ -9,11 +10,16 @@ use super::spill::replace_with_stub;
 use super::txn::TxnGuard;
 use super::vnode_write::VnodeWrite;
 
+/// The rows of so many keys take about a megabyte.
+const FETCHED_KEYS_MAX: usize = 8_192;
+
 /// The values that a transaction has loaded, and where they are in the log.
 #[derive(Debug, Default)]
 pub struct LoadedValues {
     keys: Vec<(Vec<u8>, LogPosition)>,
     size: usize,
+    /// The keys that were fetched since the row caches were last emptied.
+    fetched: usize,
 }
 
 impl LoadedValues {
@@ -29,6 +35,29 @@ impl LoadedValues {
             self.size += size;
         }
         keys.load_locked(key)
+    }
+
+    /// Reads the keys of a command that have left memory, as far as their vnodes are locked.
+    ///
+    /// # Errors
+    /// A page cannot be read.
+    pub fn fetch(
+        &mut self,
+        txn: &mut TxnGuard<'_>,
+        keys: &mut dyn Iterator<Item = &[u8]>,
+    ) -> io::Result<()> {
+        if self.fetched > FETCHED_KEYS_MAX {
+            self.fetched = 0;
+            for vnode in Vec::from_iter(txn.vnodes()) {
+                let mut keys = txn.write_vnode(vnode).expect("it is locked");
+                keys.table.overflow_mut().iter_mut().for_each(|overflow| overflow.clear_caches());
+            }
+        }
+        for (key, locked) in keys.filter_map(|key| Some((key, txn.read(key)?))) {
+            fetch_locked(locked.table, (locked.seed.hash_key(key), key), &read_blocking)?;
+            self.fetched += 1;
+        }
+        Ok(())
     }
 
     /// Spills those that are unchanged, if all together exceed `size_max`.

@@ -221,7 +221,7 @@ impl Store {
             .or_else(|| self.lock_table_unless_busy(vnode, attempt, move || self.map.write(vnode)))
     }
 
-    pub(super) fn state(&self, vnode: VnodeId) -> MutexGuard<'_, VnodeState> {
+    pub(crate) fn state(&self, vnode: VnodeId) -> MutexGuard<'_, VnodeState> {
         self.lock(&self.vnodes[vnode.index()])
     }
 

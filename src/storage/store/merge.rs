@@ -2,6 +2,7 @@
 //! for what is logged.
 
 use super::large_change::merge_large;
+use super::overflow::fetch::{fetch_locked, read_cached};
 use super::plain_tombstone::{merge_plain_deletion, tombstone_before};
 use crate::log::frame::FrameKind;
 use kvorum_base::hash::{Digest, HashSeed};
@@ -75,6 +76,11 @@ impl VnodeWrite<'_> {
         }
         let seed = self.seed();
         let hash = seed.hash_key(key);
+        if self.vnode.has_keys_on_disk()
+            && fetch_locked(self.table.read(), (hash, key), &read_cached).is_err()
+        {
+            return MergeOutcome::Cold;
+        }
         if cleared.is_none()
             && sender_watermark.is_none()
             && self.merge_in_place((hash, key), record, bytes)

@@ -1,7 +1,7 @@
 //! The store's side of anti-entropy: Merkle bucket sums, key lists, and the records of selected
 //! keys.
 //!
-//! Invariant: no value is read from disk for a comparison. A cold key's digests are in memory; only
+//! Invariant: the log is not read for a comparison. A cold key's digests are in its stub; only
 //! records that must be sent are fetched, and by the caller.
 //!
 //! A table is unordered, so each call scans its slots: about eight bytes per key, most of them
@@ -43,11 +43,13 @@ impl VnodeRead<'_> {
     /// The first keys of a span, in hash order: about `limit`, never more.
     pub fn list(&self, scope: ExchangeScope, span: KeySpan, limit: usize) -> KeyList {
         // Aim slightly low: keys collected beyond the limit are wasted work.
-        let front = span.front(limit - limit / 16, self.table.len().div_ceil(BUCKETS));
+        let front = span.front(limit - limit / 16, self.key_count().div_ceil(BUCKETS));
         let mut touched = BucketSet::NONE;
         front.covered_buckets().for_each(|bucket| touched.insert(bucket));
         let (mut found, mut large) = (Vec::new(), Vec::new());
-        self.for_each(touched, |hash, block| {
+        let wanted = |tag| touched.contains(tag);
+        self.table.visit_blocks_near(front.from..=front.upto, wanted, |block| {
+            let hash = self.seed.hash_key(block.key());
             if !front.contains(hash) {
                 return;
             }
@@ -86,12 +88,13 @@ impl VnodeRead<'_> {
     /// The key with this hash and its entry, if the key is unique and is compared by range sync.
     pub fn range_synced_entry(&self, hash: u64) -> Option<(&[u8], &Entry)> {
         let matches_hash = |block: &Block| block.has_hash(self.seed, hash);
+        self.table.get_resident(hash, |block| block.is_large() && matches_hash(block))?;
         let mut found = 0;
-        self.table.get(hash, |(block, _)| {
+        self.table.get(hash, |block| {
             found += usize::from(matches_hash(block));
             false
         });
-        let (block, _) = self.table.get(hash, |(block, _)| found == 1 && matches_hash(block))?;
+        let block = self.table.get(hash, |block| found == 1 && matches_hash(block))?;
         match block.encoding() {
             Encoding::Large(entry) if uses_range_sync(entry) => Some((block.key(), entry)),
             _ => None,
@@ -101,15 +104,7 @@ impl VnodeRead<'_> {
     /// The keys with these hashes.
     pub fn names_of(&self, hashes: &[u64]) -> Vec<Vec<u8>> {
         let mut names = Vec::new();
-        for &hash in hashes {
-            self.table.get(hash, |(block, _)| {
-                if block.has_hash(self.seed, hash) {
-                    names.push(block.key().to_vec());
-                }
-                // Keep searching: another key may have the same hash.
-                false
-            });
-        }
+        self.visit_hashes(hashes, |block| names.push(block.key().to_vec()));
         names
     }
 
@@ -124,31 +119,40 @@ impl VnodeRead<'_> {
     ) -> Vec<ColdRecord> {
         let mut out = BytesMut::new();
         let mut cold = Vec::new();
+        self.visit_hashes(hashes, |block| {
+            if block.large_ref().is_some_and(|entry| takes(block.key(), entry)) {
+                return;
+            }
+            out.clear();
+            match record_of(block, &mut out) {
+                true => visit(&out),
+                false => cold.extend(ColdRecord::of(block)),
+            }
+        });
+        cold
+    }
+
+    fn visit_hashes(&self, hashes: &[u64], mut visit: impl FnMut(&Block)) {
         for hashes in hashes.chunks(PREFETCH_BATCH) {
             self.table.prefetch_blocks(hashes);
             for &hash in hashes {
-                self.table.get(hash, |(block, _)| {
-                    if block.has_hash(self.seed, hash)
-                        && !block.large_ref().is_some_and(|entry| takes(block.key(), entry))
-                    {
-                        out.clear();
-                        if record_of(block, &mut out) {
-                            visit(&out);
-                        } else {
-                            cold.extend(ColdRecord::of(block));
-                        }
+                self.table.get_resident(hash, |block| {
+                    if block.has_hash(self.seed, hash) {
+                        visit(block);
                     }
                     // Keep searching: another key may have the same hash.
                     false
                 });
             }
         }
-        cold
+        if let Some(overflow) = self.table.overflow() {
+            overflow.visit_hashes(hashes, &mut visit);
+        }
     }
 
     /// Whether a key with this hash has an entry, even a tombstone.
     pub fn has_entry(&self, hash: u64) -> bool {
-        self.table.get(hash, |(block, _)| block.has_hash(self.seed, hash)).is_some()
+        self.table.get(hash, |block| block.has_hash(self.seed, hash)).is_some()
     }
 
     fn for_each(&self, buckets: BucketSet, mut visit: impl FnMut(u64, &Block)) {

@@ -28,7 +28,8 @@
 //! spill               leaving values only in the log when memory is short
 //! cold_read           loading them again
 //! page_file           where the chunks of large collections go instead
-//! compressed_pages    where those of long streams go without a memory budget
+//! overflow            where keys go when they do not fit either
+//! compressed_pages    where the chunks of long streams go without a memory budget
 //! ```
 //!
 //! Invariants: a vnode's Merkle tree (except its `stale` buckets), `live`, `expiring`, `cold` and
@@ -67,6 +68,7 @@ pub mod merge;
 pub(crate) mod merkle_scan;
 pub mod no_touch;
 pub mod off_lock_write;
+pub mod overflow;
 pub(crate) mod packed_change;
 mod page_file;
 mod plain_tombstone;
@@ -80,6 +82,7 @@ pub(crate) mod state_parts;
 pub(super) mod table;
 pub mod txn;
 mod unreported_reads;
+mod vnode_log;
 pub mod vnode_read;
 pub mod vnode_set;
 pub mod vnode_write;
@@ -95,10 +98,8 @@ use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
-use bytes::BytesMut;
 use smallvec::{SmallVec, smallvec};
 
-use crate::log::frame;
 use kvorum_anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
 use kvorum_base::branch_hint::cold_path;
 use kvorum_base::hash::{Digest, HashSeed, PrehashedMap};
@@ -107,7 +108,6 @@ use kvorum_base::id::{Actor, NodeId};
 use kvorum_base::prefetch::prefetch;
 use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_base::unlikely;
-use kvorum_base::wire::WireWrite;
 use kvorum_ring::database::Database;
 use kvorum_ring::slot::vnode_capacity;
 use kvorum_runtime::lock::Mutex;
@@ -117,9 +117,8 @@ use kvorum_value::plain_string::PlainString;
 use kvorum_value::record::plain_size;
 use kvorum_value::view::ColdMisses;
 
-use super::log::frame::FrameKind;
+use super::log::Log;
 use super::log::position::LogPosition;
-use super::log::{Log, prewrite};
 
 use accounting::BlockStats;
 use block::{Block, Generation};
@@ -132,6 +131,8 @@ use footprint::Footprint;
 use gc_watermark::{SLICE_MS, VnodeGc};
 use key_counts::KeyCounts;
 use lazy_free::LazyFreeQueue;
+use overflow::due_keys::DueKeys;
+use overflow::{OverflowSize, OverflowTotals};
 use page_file::PageFile;
 use point_in_time::VnodeScans;
 use spill::SpillState;
@@ -139,8 +140,8 @@ use state_parts::PartStates;
 use table::{
     PREFETCH_BATCH, TableReadGuard, TableRef, TableWriteGuard, VnodeTables, prefetch_from,
 };
-use txn::StagedFrames;
 use unreported_reads::UnreportedReads;
+use vnode_log::VnodeLog;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
 use watched_absence::AbsenceTickets;
@@ -195,6 +196,9 @@ pub struct Store {
     replaying: AtomicBool,
 
     pub(super) sweep: SpillState,
+    pub(super) overflow: OverflowTotals,
+    #[cfg(any(test, feature = "simulation"))]
+    moves_eagerly: bool,
     eviction: EvictionState,
     unreported_reads: UnreportedReads,
     blocks: CacheAligned<BlockTotals>,
@@ -263,7 +267,10 @@ pub(super) struct VnodeState {
     /// Number of blocks, kept here so that counting does not wait for a long holder of the table's
     /// lock.
     key_count: usize,
-    /// Memory footprint of the blocks.
+    /// Those of them that are in the overflow.
+    overflow: OverflowSize,
+    due_keys: DueKeys,
+    /// Memory footprint of the resident blocks, and of the overflow's index.
     blocks: Footprint,
     live: usize,
     expiring: usize,
@@ -387,7 +394,7 @@ impl VnodeState {
             && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS.get())
         {
             self.expiry_index.add(hash, at, self.hlc.ms());
-            self.expiry_index.bound(self.key_count, self.hlc.ms());
+            self.expiry_index.bound(self.key_count - self.overflow.keys, self.hlc.ms());
         }
     }
 
@@ -429,6 +436,27 @@ impl VnodeState {
         };
     }
 
+    /// Records that a block's footprint has changed from `old` to `new`.
+    #[inline]
+    fn resize_blocks(&mut self, store: &Store, old: Footprint, new: Footprint) {
+        self.blocks = self.blocks.plus(new).without(old);
+        store.resize_blocks(old, new);
+    }
+
+    fn resize_table(&mut self, store: &Store, size: usize) {
+        store.resize_tables(std::mem::replace(&mut self.table_bytes, size), size);
+    }
+
+    #[inline(always)]
+    pub(super) fn has_keys_on_disk(&self) -> bool {
+        unlikely!(self.overflow.keys > 0)
+    }
+
+    /// Whether it has a cold key or an overflow, even an empty one.
+    pub(super) fn has_any_on_disk(&self) -> bool {
+        self.has_cold() || self.overflow != OverflowSize::default()
+    }
+
     /// Whether any key is cold.
     pub(super) fn has_cold(&self) -> bool {
         self.cold > 0
@@ -467,8 +495,10 @@ pub struct VnodeCounts {
     pub expiring: usize,
     /// All stored keys, including tombstones.
     pub key_count: usize,
-    /// Keys whose values are only in the log.
+    /// Keys whose values are not in memory.
     pub cold: usize,
+    /// Those of them that have left memory themselves.
+    pub on_disk: usize,
     /// Total size of one State frame per key.
     pub stored: usize,
 }
@@ -505,10 +535,13 @@ impl Store {
             actor: AtomicU32::new(0),
             forked_at: AtomicU64::new(0),
             peer_formats: AtomicU8::new(dependent_write::PeerFormats::All as u8),
+            #[cfg(any(test, feature = "simulation"))]
+            moves_eagerly: log.is_some() && overflow::eager_moves::IS_ENABLED.get(),
             log,
             replaying: AtomicBool::new(false),
 
             sweep: SpillState::default(),
+            overflow: OverflowTotals::default(),
             eviction: EvictionState::default(),
             unreported_reads: UnreportedReads::default(),
             blocks: CacheAligned::default(),
@@ -723,7 +756,7 @@ impl Store {
     ) -> T {
         let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let mut state = self.state(vnode);
-        let done = act(&mut VnodeWrite {
+        let keys = &mut VnodeWrite {
             last_accessed: Default::default(),
             has_viewed_large: Default::default(),
             table: locked.table_mut(),
@@ -733,7 +766,10 @@ impl Store {
             tracks_access: self.sweep.has_budget(),
             missing: &missing,
             now,
-        });
+        };
+        let done = act(keys);
+        #[cfg(any(test, feature = "simulation"))]
+        overflow::eager_moves::before_unlock(keys);
         self.published[vnode.index()].update(&state);
         done
     }
@@ -806,7 +842,7 @@ impl Store {
     /// not wait for the vnode's lock.
     pub fn prefetch_elements(&self, vnode: VnodeId, key: &[u8], elements: &[(f64, &[u8])]) {
         if let Some(locked) = self.map.try_read(vnode)
-            && let Some(block) = locked.table().find(self.seed.hash_key(key), key)
+            && let Some(block) = locked.table().find_resident(self.seed.hash_key(key), key)
             && let Some(entry) = block.large_ref()
         {
             entry.prefetch(elements);
@@ -845,8 +881,10 @@ impl Store {
 
     /// Counters of one vnode.
     pub fn counts(&self, vnode: VnodeId) -> VnodeCounts {
-        let VnodeState { key_count, live, expiring, cold, stored, .. } = *self.state(vnode);
-        VnodeCounts { live, expiring, key_count, cold, stored }
+        let VnodeState { key_count, live, expiring, cold, stored, overflow, .. } =
+            *self.state(vnode);
+        let (cold, on_disk) = (cold + overflow.keys - overflow.stubs, overflow.keys);
+        VnodeCounts { live, expiring, key_count, cold, on_disk, stored }
     }
 
     /// One vnode's key counts by database. Empty databases other than the first are omitted.
@@ -883,7 +921,7 @@ impl Store {
     /// Whether keys of this vnode, or fields of its hashes, may have expired by `now`.
     pub fn has_expiry_due(&self, vnode: VnodeId, now: UnixMs) -> bool {
         let state = self.state(vnode);
-        state.expiry_index.is_due(now) || state.gc.is_overdue(now)
+        state.expiry_index.is_due(now) || state.gc.is_overdue(now) || state.due_keys.is_due(now)
     }
 
     /// Records that the log has been replayed and started. Until then, spilling appends nothing.
@@ -929,56 +967,5 @@ fn resize(sum: &AtomicUsize, old: usize, new: usize) {
         sum.fetch_add(new - old, Ordering::Relaxed);
     } else if old > new {
         sum.fetch_sub(old - new, Ordering::Relaxed);
-    }
-}
-
-/// Appends one vnode's frames to the log. The vnode's lock is held, so frames are in the order of
-/// the changes.
-#[derive(Clone, Copy)]
-pub(super) struct VnodeLog<'a> {
-    pub(super) store: &'a Store,
-    pub(super) vnode: VnodeId,
-    /// Within a transaction, the buffer in which frames wait for the commit.
-    staged: Option<&'a StagedFrames>,
-}
-
-impl<'a> VnodeLog<'a> {
-    pub(super) fn log(self) -> Option<&'a Log> {
-        self.store.log.as_deref()
-    }
-
-    /// Appends a frame whose payload `write` produces, and returns its position (the default
-    /// without a log).
-    pub(super) fn append(self, kind: FrameKind, write: impl FnOnce(&mut BytesMut)) -> LogPosition {
-        self.store.set_replaying(false);
-        if let Some(staged) = self.staged {
-            return staged.append(self.vnode, kind, write);
-        }
-        self.log().map_or(LogPosition::default(), |log| log.append(self.vnode, kind, write))
-    }
-
-    /// The same for a frame that repeats what the log already says, so that an older one is dead.
-    pub(super) fn append_copy(
-        self,
-        kind: FrameKind,
-        write: impl FnOnce(&mut BytesMut),
-    ) -> LogPosition {
-        let Some(log) = self.log().filter(|_| self.staged.is_none()) else {
-            return self.append(kind, write);
-        };
-        self.store.set_replaying(false);
-        log.append_copy(self.vnode, |out| frame::append(out, kind, self.vnode, write))
-    }
-
-    /// Appends a frame with this payload.
-    #[inline(never)] // One copy for several hot callers.
-    pub(super) fn append_bytes(self, kind: FrameKind, payload: &[u8]) -> LogPosition {
-        if let Some(staged) = self.staged
-            && unlikely!(payload.len() >= prewrite::size_min())
-            && let Some(position) = staged.append_prewritten(self, kind, payload)
-        {
-            return position;
-        }
-        self.append(kind, |out| out.put(payload))
     }
 }

@@ -156,7 +156,7 @@ impl KeyReader for KeySnapshot {
 impl VnodeRead<'_> {
     /// Whether `key` holds a hot collection of more than `size` bytes.
     pub fn has_collection_larger_than(&self, key: &[u8], size: usize) -> bool {
-        let block = self.find(self.seed.hash_key(key), key);
+        let block = self.table.find_resident(self.seed.hash_key(key), key);
         block.and_then(|block| block.large_ref()).is_some_and(|entry| entry.size() > size)
     }
 

@@ -81,7 +81,7 @@ impl VnodeWrite<'_> {
         BUFFERS.with_borrow_mut(|buffers| {
             let hashing = (!self.store.is_single_node()).then_some((self.seed(), hash));
             let horizon = self.expiry_horizon();
-            let block = self.table.find_mut(hash, key, &mut self.vnode.scans);
+            let block = self.table.find_mut(hash, key, self.vnode, self.store);
             let unwritten;
             let (value, old_len, base) = match block.as_deref().map(|it| (it, it.packed())) {
                 _ if self.vnode.concurrent_rewrite.is_some() => return None,

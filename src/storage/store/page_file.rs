@@ -1,4 +1,5 @@
-//! The page file: holds the chunks of large collections that are [paged out](kvorum_value::paging).
+//! The page file: holds the chunks of large collections that are [paged out](kvorum_value::paging),
+//! and the keys of the [overflows](super::overflow).
 //!
 //! It is created on first use and unlinked at once, so it ends with the process and is never
 //! synced. Space is allocated in extents of whole blocks, by best fit.
@@ -7,11 +8,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use super::cold_read::ReadMode;
 use crate::log::disk::{Disk, DiskFile, remove_if_exists};
+use kvorum_base::threshold::Threshold;
 use kvorum_runtime::error;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::block_in_place;
@@ -21,7 +25,7 @@ use kvorum_value::paging::{PageId, PageStore};
 const BLOCK_SIZE: u64 = 4 << 10;
 
 /// Bytes by which the file is shortened at once.
-const SHRINK_STEP: u64 = 8 << 20;
+const SHRINK_STEP: Threshold<u64> = Threshold { product: 8 << 20, tests: 64 << 10 };
 
 /// Which parts of the file are free.
 #[derive(Debug, Default)]
@@ -35,11 +39,16 @@ struct ExtentAllocator {
     /// The greatest `end` since the file was last shortened.
     file_len: u64,
     used: u64,
+    /// The greatest `used` since the free extents were last discarded.
+    peak: u64,
+    /// Where that continues.
+    discard_from: Option<u64>,
 }
 
 impl ExtentAllocator {
     fn allocate(&mut self, len: u64) -> u64 {
         self.used += len;
+        self.peak = self.peak.max(self.used);
         let Some(&(free, offset)) = self.by_len.range((len, 0)..).next() else {
             self.end += len;
             self.file_len = self.file_len.max(self.end);
@@ -70,6 +79,20 @@ impl ExtentAllocator {
         }
     }
 
+    /// The next free bytes to return to the file system, once much less is used than before.
+    fn next_to_discard(&mut self) -> Option<Range<u64>> {
+        if self.discard_from.is_none()
+            && self.peak - self.used > SHRINK_STEP.get().max(self.used / 4)
+        {
+            (self.peak, self.discard_from) = (self.used, Some(0));
+        }
+        let from = self.discard_from.take()?;
+        let begun = self.by_offset.range(..from).next_back().filter(|&(at, len)| at + len > from);
+        let (&offset, &len) = begun.or_else(|| self.by_offset.range(from..).next())?;
+        let start = offset.max(from);
+        Some(start..*self.discard_from.insert((offset + len).min(start + SHRINK_STEP.get())))
+    }
+
     fn insert(&mut self, offset: u64, len: u64) {
         self.by_offset.insert(offset, len);
         self.by_len.insert((len, offset));
@@ -90,6 +113,7 @@ pub(crate) struct PageFile {
     extents: Mutex<ExtentAllocator>,
     cached_bytes: AtomicUsize,
     reads: AtomicU64,
+    serial: AtomicU32,
 }
 
 /// The space that a page of `len` bytes takes.
@@ -106,6 +130,7 @@ impl PageFile {
             extents: Mutex::default(),
             cached_bytes: AtomicUsize::new(0),
             reads: AtomicU64::new(0),
+            serial: AtomicU32::new(0),
         }
     }
 
@@ -119,15 +144,16 @@ impl PageFile {
         self.reads.load(Ordering::Relaxed)
     }
 
-    /// Returns some of the free space at the file's end to the file system. Returns whether there
-    /// may be more. Blocks on the disk.
+    /// Returns some free space to the file system. Returns whether there may be more. Blocks on the
+    /// disk.
     pub(crate) fn shrink(&self) -> bool {
         let mut extents = self.extents.lock();
-        let len = extents.file_len.saturating_sub(SHRINK_STEP).max(extents.end);
-        let is_worthwhile = len == 0 || extents.file_len - len == SHRINK_STEP;
-        let Some(file) = self.file.get().filter(|_| is_worthwhile && len < extents.file_len) else {
-            return false;
-        };
+        let len = extents.file_len.saturating_sub(SHRINK_STEP.get()).max(extents.end);
+        let is_worthwhile = len == 0 || extents.file_len - len == SHRINK_STEP.get();
+        let Some(file) = self.file.get() else { return false };
+        if !is_worthwhile || len == extents.file_len {
+            return extents.next_to_discard().is_some_and(|bytes| file.discard(bytes).is_ok());
+        }
         extents.file_len = len;
         file.set_len(len).is_ok()
     }
@@ -143,12 +169,40 @@ impl PageFile {
         Ok(self.file.get_or_init(|| file))
     }
 
+    /// A number that no recent extent has.
+    pub(super) fn next_serial(&self) -> u32 {
+        self.serial.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Writes `bytes` to a new extent, and returns its offset.
+    fn write_extent(&self, mut bytes: Vec<u8>) -> io::Result<u64> {
+        let len = extent_len(u32::try_from(bytes.len()).map_err(io::Error::other)?);
+        let (file, offset) = {
+            let mut extents = self.extents.lock();
+            (self.open(&mut extents)?, extents.allocate(len))
+        };
+        bytes.resize(len as usize, 0);
+        file.write_at(offset, &bytes).inspect_err(|_| self.extents.lock().free(offset, len))?;
+        Ok(offset)
+    }
+
+    /// Bytes beyond the end of the file are zeros, which no checksum accepts.
+    fn read_bytes(&self, offset: u64, len: usize, mode: ReadMode) -> io::Result<Vec<u8>> {
+        let (file, mut bytes) = (self.file.get().ok_or(io::ErrorKind::NotFound)?, vec![0; len]);
+        match mode {
+            ReadMode::CachedOnly => {
+                file.read_if_cached(offset, &mut bytes)?.ok_or(io::ErrorKind::WouldBlock)?
+            }
+            ReadMode::Blocking => file.read_at(offset, &mut bytes)?,
+        };
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        Ok(bytes)
+    }
+
     fn try_read(&self, page: PageId) -> io::Result<Vec<u8>> {
-        let file = self.file.get().ok_or(io::ErrorKind::NotFound)?;
-        let mut bytes = vec![0; page.len as usize];
-        if file.read_if_cached(page.offset, &mut bytes)?.is_none() {
-            block_in_place(|| file.read_at(page.offset, &mut bytes))?;
-        }
+        let read = |mode| self.read_bytes(page.offset, page.len as usize, mode);
+        let bytes =
+            read(ReadMode::CachedOnly).or_else(|_| block_in_place(|| read(ReadMode::Blocking)))?;
         match crc32fast::hash(&bytes) == page.checksum {
             true => Ok(bytes),
             false => Err(io::Error::new(io::ErrorKind::InvalidData, "wrong checksum")),
@@ -156,32 +210,54 @@ impl PageFile {
     }
 }
 
+/// Work may be half done when it needs a page, so a lost one ends the process, like a lost page of
+/// swap space.
+pub(super) fn stop_for_lost_page<T>(why: io::Error) -> T {
+    error!(%why, "cannot read the page file; stopping, a restart rebuilds it from the WAL");
+    assert!(Threshold { product: true, tests: false }.get(), "a page is lost: {why}");
+    std::process::exit(1)
+}
+
+/// Bytes in the page file that never change, and are freed on drop. Its owner verifies them.
+#[derive(Debug)]
+pub(crate) struct Extent {
+    file: Arc<PageFile>,
+    offset: u64,
+    len: u32,
+    pub(super) serial: u32,
+}
+
+impl Extent {
+    pub(super) fn write(file: &Arc<PageFile>, serial: u32, bytes: Vec<u8>) -> io::Result<Extent> {
+        let len = bytes.len() as u32;
+        Ok(Extent { offset: file.write_extent(bytes)?, file: file.clone(), len, serial })
+    }
+
+    pub(super) fn read(&self, bytes: Range<u32>, mode: ReadMode) -> io::Result<Vec<u8>> {
+        self.file.read_bytes(self.offset + u64::from(bytes.start), bytes.len(), mode)
+    }
+}
+
+impl Drop for Extent {
+    fn drop(&mut self) {
+        self.file.extents.lock().free(self.offset, extent_len(self.len));
+    }
+}
+
 impl PageStore for PageFile {
     fn write(&self, bytes: &[u8]) -> Option<PageId> {
         let len = u32::try_from(bytes.len()).ok()?;
-        let (file, offset) = {
-            let mut extents = self.extents.lock();
-            (self.open(&mut extents).ok()?, extents.allocate(extent_len(len)))
-        };
-        let page = PageId { offset, len, checksum: crc32fast::hash(bytes) };
         let mut blocks = Vec::with_capacity(extent_len(len) as usize);
         blocks.extend_from_slice(bytes);
-        blocks.resize(extent_len(len) as usize, 0);
-        if file.write_at(offset, &blocks).is_err() {
-            self.free(page);
-            return None;
-        }
-        Some(page)
+        Some(PageId {
+            offset: self.write_extent(blocks).ok()?,
+            len,
+            checksum: crc32fast::hash(bytes),
+        })
     }
 
-    /// A command may be half done when it needs a page, so a lost one ends the process, like a lost
-    /// page of swap space.
     fn read(&self, page: PageId) -> Vec<u8> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        self.try_read(page).unwrap_or_else(|why| {
-            error!(%why, "cannot read the page file; stopping, a restart rebuilds it from the WAL");
-            std::process::exit(1)
-        })
+        self.try_read(page).unwrap_or_else(stop_for_lost_page)
     }
 
     fn free(&self, page: PageId) {

@@ -28,11 +28,12 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_value::entry::Entry;
 use kvorum_value::record::{self, Record};
 
-use super::Store;
 use super::block::{Block, TAGS, tag_of};
 use super::cold_read::ColdRecord;
+use super::overflow::recall::recall;
 use super::table::TableMut;
 use super::vnode_read::record_of;
+use super::{Store, VnodeState};
 
 /// A step holds a vnode's lock for about so many keys, or bytes of them.
 const STEP_KEYS: usize = 1_024;
@@ -179,11 +180,15 @@ impl TableMut<'_> {
         &mut self,
         hash: u64,
         key: &[u8],
-        scans: &mut VnodeScans,
+        vnode: &mut VnodeState,
+        store: &Store,
     ) -> Option<&mut Block> {
+        if vnode.has_keys_on_disk() {
+            recall(self, (vnode, store), hash, key);
+        }
         let block = self.find_to_move(hash, key)?;
-        if scans.is_any() {
-            scans.before_change(hash, block);
+        if vnode.scans.is_any() {
+            vnode.scans.before_change(hash, block);
         }
         Some(block)
     }

@@ -40,7 +40,7 @@ impl VnodeWrite<'_> {
     #[cold]
     pub(super) fn convert_long_plain(&mut self, hash: u64, key: &[u8]) {
         let seed = self.seed();
-        let block = self.table.find_mut(hash, key, &mut self.vnode.scans).expect("a stored key");
+        let block = self.table.find_mut(hash, key, self.vnode, self.store).expect("a stored key");
         let (old, base) = (BlockStats::of(seed, hash, block), block.position().unwrap_or_default());
         let PlainString { dot, n, expire_at, value: PackedBytes { raw_len, lz4, .. } } =
             long_plain(block).expect("a long plain string");

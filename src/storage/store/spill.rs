@@ -12,12 +12,16 @@
 //!         large collection     the hand passes its chunks, and pages them out one by one
 //! ```
 //!
+//! Once keys do not fit either, small blocks and stubs are left to the [key
+//! sweep](super::overflow::key_sweep).
+//!
 //! Invariant: the sweep never blocks a client for long. Under one vnode's lock it visits
 //! [`BUCKETS_PER_LOCK`] buckets and appends [`APPENDED_PER_LOCK`] bytes, then moves on to the next
 //! vnode.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use super::overflow::key_sweep::{can_move_keys, is_movable, moves_keys, sweep_keys};
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
 use kvorum_base::hash::{Digest, HashSeed};
@@ -60,6 +64,9 @@ const PAGED_MAX: usize = 8 << 20;
 /// Minimum and maximum number of buckets that one call may visit.
 const BUCKETS_MIN: usize = 128;
 const BUCKETS_MAX: usize = 32_768;
+
+/// A write is refused only if so many calls have not moved enough keys.
+const SWEEPS_MAX: usize = 64;
 
 /// Visit this many times the buckets that hold the excess on average, because some blocks get a
 /// second chance.
@@ -154,6 +161,12 @@ impl SpillState {
     fn record_append(&self, vnode: VnodeId, position: LogPosition, bytes: usize) {
         let mut unwritten = self.unwritten.lock();
         *unwritten = Some((vnode, position, bytes + unwritten.map_or(0, |(.., earlier)| earlier)));
+    }
+
+    /// Records that keys have moved to the overflow, which keeps no generation tags.
+    pub(super) fn count_spilled(&self, keys: usize) {
+        self.spilled.fetch_add(keys as u64, Ordering::Relaxed);
+        self.had_budget.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn has_budget(&self) -> bool {
@@ -256,6 +269,7 @@ impl Store {
         // Values that were in use or unwritten may have become spillable.
         self.sweep.backoff_until.store(0, Ordering::Relaxed);
         self.sweep.largest.store(0, Ordering::Relaxed);
+        self.overflow.allow_retry();
         let vnodes = (0..self.vnodes.len() as u16).map(VnodeId);
         let growth = vnodes.map(|vnode| self.read(vnode, now, |keys| keys.table.growth())).sum();
         self.sweep.growth.store(growth, Ordering::Relaxed);
@@ -264,13 +278,16 @@ impl Store {
     /// The memory that a sweep cannot free: what cannot be spilled, plus a few hot values.
     fn spill_lower_bound(&self) -> usize {
         let budget = self.sweep.budget();
-        if self.log().is_some() { self.min_memory() + budget / HOT_DIVISOR } else { self.used() }
+        if self.log().is_some() { key_memory_min(self) + budget / HOT_DIVISOR } else { self.used() }
     }
 
-    /// Whether memory is over budget and no sweep can fix that.
+    /// Whether memory is over budget, and spilling values cannot fix that.
     pub fn is_full(&self) -> bool {
         let budget = self.sweep.budget();
-        budget > 0 && self.used() > budget && self.spill_lower_bound() > budget
+        // The keys of a backlog are about to leave.
+        let keys = if self.sweep.backlog.level() > 0 { 0 } else { self.min_memory() };
+        let needed = || self.spill_lower_bound().max(keys + budget / HOT_DIVISOR);
+        budget > 0 && self.used() > budget && needed() > budget
     }
 
     /// Whether what cannot be spilled takes over a quarter of the budget.
@@ -285,6 +302,10 @@ impl Store {
             return true;
         }
         self.spill_if_needed(now);
+        // A sweep that finds nothing makes the later ones return at once.
+        for _ in (0..SWEEPS_MAX).take_while(|_| self.is_full() && moves_keys(self)) {
+            self.spill_if_needed(now);
+        }
         !self.is_full() || self.eviction.is_active()
     }
 
@@ -333,11 +354,12 @@ impl Store {
             return true;
         }
         let hash = self.seed().hash_key(key);
-        let size_in = |keys: &VnodeRead<'_>| keys.find(hash, key).map_or(0, size_of_value);
+        let size_in =
+            |keys: &VnodeRead<'_>| keys.table.find_resident(hash, key).map_or(0, size_of_value);
         // A request that finds the vnode busy is admitted again after the script.
         let size = self.read_unless_busy(vnode, now, || 0, size_in);
         // Eviction can free the memory of the other keys.
-        let keys = if self.eviction.is_active() { 0 } else { self.min_memory() };
+        let keys = if self.eviction.is_active() { 0 } else { key_memory_min(self) };
         keys + size <= self.sweep.budget().max(self.spill_lower_bound())
     }
 
@@ -356,7 +378,7 @@ impl Store {
     /// Average spillable bytes per bucket.
     fn spillable_per_bucket(&self) -> usize {
         let buckets = self.table_memory() / size_of::<Block>();
-        (self.used().saturating_sub(self.min_memory()) / buckets.max(1)).max(1)
+        (self.used().saturating_sub(key_memory_min(self)) / buckets.max(1)).max(1)
     }
 
     /// Number of values spilled so far.
@@ -367,6 +389,14 @@ impl Store {
     /// Number of values loaded from disk so far.
     pub fn loaded_count(&self) -> u64 {
         self.sweep.loaded.load(Ordering::Relaxed)
+    }
+}
+
+/// The memory that stays in use for the keys if all values are cold.
+fn key_memory_min(store: &Store) -> usize {
+    match moves_keys(store) && can_move_keys(store) {
+        true => store.overflow.index_memory(),
+        false => store.min_memory(),
     }
 }
 
@@ -389,6 +419,7 @@ pub(super) fn sweep_down_to(
     }
     let (vnodes, mut idle) = (store.vnodes.len(), 0);
     let (mut appended, mut paged, mut found, mut steps) = (0, 0, 0, 0);
+    let (moves_keys, mut is_in_collection) = (moves_keys(store), false);
     while store.used() > target
         && idle < vnodes
         && bucket_budget > 0
@@ -398,15 +429,30 @@ pub(super) fn sweep_down_to(
         let next = store.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
         let passed = steps / vnodes * BUCKETS_PER_LOCK;
         steps += 1;
-        if store.map.try_write(VnodeId(next as u16)).is_none_or(|held| held.table().len() == 0) {
+        if store
+            .map
+            .try_write(VnodeId(next as u16))
+            .is_none_or(|held| held.table().key_count() == 0)
+        {
             // A script may hold the lock for long, or the vnode is only reserved for a keyspace
             // ring.
             idle += 1;
             continue;
         }
         let swept = store.write(VnodeId(next as u16), now, |keys| {
-            keys.sweep(bucket_budget.min(BUCKETS_PER_LOCK), passed, appends)
+            let moved =
+                if moves_keys && !is_in_collection { sweep_keys(keys) } else { Default::default() };
+            // The two hands keep pace.
+            let buckets = bucket_budget.min(BUCKETS_PER_LOCK).max(moved.scanned);
+            let swept = keys.sweep(buckets, passed, (appends, moves_keys && can_move_keys(store)));
+            SweepResult {
+                scanned: swept.scanned.max(moved.scanned),
+                found: swept.found + moved.found,
+                idle: swept.idle && moved.found == 0,
+                ..swept
+            }
         });
+        is_in_collection = swept.is_in_collection;
         #[cfg(test)]
         store.sweep.scanned.fetch_add(swept.scanned, Ordering::Relaxed);
         bucket_budget = bucket_budget.saturating_sub(swept.scanned);
@@ -509,7 +555,12 @@ impl VnodeWrite<'_> {
     /// Advances the hand by `bucket_budget` buckets, or fewer if there is nothing to do. No bucket
     /// is visited twice in one call of [`Store::spill_if_needed`], which has already `passed` that
     /// many here: a value that was just loaded must stay until its command has accessed it.
-    fn sweep(&mut self, bucket_budget: usize, passed: usize, appends: bool) -> SweepResult {
+    fn sweep(
+        &mut self,
+        bucket_budget: usize,
+        passed: usize,
+        (appends, moves_keys): (bool, bool),
+    ) -> SweepResult {
         let (journal, store) = (self.journal, self.store);
         let buckets = self.table.buckets();
         let bucket_budget = bucket_budget.min(buckets.saturating_sub(passed));
@@ -526,7 +577,7 @@ impl VnodeWrite<'_> {
             self.vnode.clock_hand = at + 1;
             // The slot shows whether a block is cold, without touching the block.
             let hot = self.table.block_at(at).filter(|block| !block.is_cold());
-            let Some(block) = hot else { continue };
+            let Some(block) = hot.filter(|it| !(moves_keys && is_movable(it))) else { continue };
             let before = block.footprint();
             if let Some(entry) = block.large_mut().filter(|entry| entry.is_paged_by_chunks())
                 && let Some(pages) = store.page_store()
@@ -557,7 +608,11 @@ impl VnodeWrite<'_> {
                 }
                 SpillDecision::Unwritten => {}
                 SpillDecision::Append => {
-                    store.sweep.record_append(journal.vnode, append(block, journal), before.bytes);
+                    store.sweep.record_append(
+                        journal.vnode,
+                        append_state(block, journal),
+                        before.bytes,
+                    );
                     appended += before.bytes;
                     found += before.bytes;
                 }
@@ -592,7 +647,7 @@ pub(super) fn can_expire_partly(block: &Block) -> bool {
 }
 
 /// Appends a State frame for a hot block, and stores its position in the block.
-fn append(block: &mut Block, journal: VnodeLog<'_>) -> LogPosition {
+pub(super) fn append_state(block: &mut Block, journal: VnodeLog<'_>) -> LogPosition {
     let position = journal.append_copy(FrameKind::State, |out| {
         record_of(block, out);
     });

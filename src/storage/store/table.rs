@@ -5,6 +5,9 @@
 //! is split into partitions, a pair for each value of the blocks' tag. They are rehashed one by one,
 //! and a scan for some tags skips the others.
 //!
+//! Lookups and scans by tag also cover the vnode's [overflow](super::overflow). Buckets, the length
+//! and all changes do not.
+//!
 //! Invariants: the map's shards of a split table are unallocated. Buckets are numbered through all
 //! partitions, in the order of their tags.
 //!
@@ -18,7 +21,7 @@
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::{Deref, DerefMut, Range, RangeInclusive};
 
 use dashmap::{DashMap, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use smallvec::SmallVec;
@@ -29,7 +32,8 @@ use kvorum_base::prefetch::prefetch;
 use kvorum_base::threshold::Threshold;
 
 use super::block::{Block, TAGS, tag_of};
-use super::shard_pair::{STAGGER_STEPS, Shard, ShardPair, TableSlot, rehash};
+use super::overflow::Overflow;
+use super::shard_pair::{STAGGER_STEPS, Shard, ShardPair, rehash};
 
 /// Blocks that are prefetched together.
 pub(super) const PREFETCH_BATCH: usize = 32;
@@ -78,6 +82,7 @@ pub(crate) struct TableState {
     version: u64,
     /// The version when all blocks last moved.
     rebuilt_at: u64,
+    overflow: Option<Box<Overflow>>,
 }
 
 impl TableState {
@@ -227,7 +232,7 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
         self.unsplit.0[0].buckets() == 1 && !self.state.partitions.is_empty()
     }
 
-    /// Number of blocks.
+    /// Number of resident blocks.
     pub(crate) fn len(&self) -> usize {
         self.unsplit.len() + self.state.len
     }
@@ -264,14 +269,26 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
         (all.start + bucket..all.end.min(all.start + bucket + count), next)
     }
 
-    /// The first slot in this hash's probe sequence that satisfies `matches`.
+    /// Number of blocks.
+    pub(super) fn key_count(&self) -> usize {
+        self.len() + self.read().overflow().map_or(0, Overflow::len)
+    }
+
+    /// The first resident block in this hash's probe sequence that satisfies `matches`.
     #[inline]
-    pub(super) fn get(
+    pub(super) fn get_resident(
         &self,
         hash: u64,
-        matches: impl FnMut(&TableSlot) -> bool,
-    ) -> Option<&TableSlot> {
-        self.read().pair_of(hash).get(hash, matches)
+        mut matches: impl FnMut(&Block) -> bool,
+    ) -> Option<&Block> {
+        Some(&self.read().pair_of(hash).get(hash, |(block, _)| matches(block))?.0)
+    }
+
+    /// The same, or else such a block of the overflow.
+    #[inline]
+    pub(super) fn get(&self, hash: u64, mut matches: impl FnMut(&Block) -> bool) -> Option<&Block> {
+        let resident = self.get_resident(hash, &mut matches);
+        resident.or_else(|| self.read().overflow()?.find(hash, &mut matches))
     }
 
     /// The pairs that can have blocks whose tag is `wanted`.
@@ -281,14 +298,33 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
         partitions.chain([self.read().unsplit])
     }
 
-    /// All blocks, in no particular order.
+    /// The resident blocks, in no particular order.
+    #[cfg(test)]
     pub(crate) fn blocks(&self) -> impl Iterator<Item = &Block> {
         self.pairs(|_| true).flat_map(ShardPair::blocks)
     }
 
-    /// Visits every block whose tag is `wanted`, in no particular order. Blocks are scattered in
-    /// memory, so they are prefetched in batches; otherwise cache misses would dominate.
-    pub(super) fn visit_blocks<'a>(
+    /// Visits every block whose tag is `wanted`, in no particular order.
+    pub(crate) fn visit_blocks(&self, wanted: impl Fn(u8) -> bool, visit: impl FnMut(&Block)) {
+        self.visit_blocks_near(0..=u64::MAX, wanted, visit);
+    }
+
+    /// The same, but it may leave out those that have none of `hashes`.
+    pub(super) fn visit_blocks_near(
+        &self,
+        hashes: RangeInclusive<u64>,
+        wanted: impl Fn(u8) -> bool,
+        mut visit: impl FnMut(&Block),
+    ) {
+        self.visit_resident(&wanted, &mut visit);
+        if let Some(overflow) = self.read().overflow() {
+            overflow.visit_blocks(hashes, &wanted, &mut visit);
+        }
+    }
+
+    /// Visits the resident ones. They are scattered in memory, so they are prefetched in batches;
+    /// otherwise cache misses would dominate.
+    pub(super) fn visit_resident<'a>(
         &'a self,
         wanted: impl Fn(u8) -> bool,
         mut visit: impl FnMut(&'a Block),
@@ -349,7 +385,7 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
     /// The address of the block for this hash, for prefetching, without touching the block.
     #[inline]
     pub(super) fn block_address(&self, hash: u64) -> Option<*const u8> {
-        let (block, _) = self.get(hash, |(block, _)| block.tag() == tag_of(hash))?;
+        let block = self.get_resident(hash, |block| block.tag() == tag_of(hash))?;
         Some(block.start().as_ptr())
     }
 
@@ -390,7 +426,18 @@ impl<'a> TableRef<'a> {
     /// The block of `key`, whose hash is `hash`.
     #[inline]
     pub(crate) fn find(self, hash: u64, key: &[u8]) -> Option<&'a Block> {
+        let on_disk = || self.overflow()?.find(hash, &mut |block| block.key() == key);
+        self.find_resident(hash, key).or_else(on_disk)
+    }
+
+    #[inline]
+    pub(crate) fn find_resident(self, hash: u64, key: &[u8]) -> Option<&'a Block> {
         self.pair_of(hash).find(hash, key)
+    }
+
+    #[inline]
+    pub(crate) fn overflow(self) -> Option<&'a Overflow> {
+        self.state.overflow.as_deref()
     }
 }
 
@@ -400,6 +447,10 @@ impl TableMut<'_> {
     pub(super) fn reborrow(&mut self) -> TableMut<'_> {
         let [main, annex] = &mut self.unsplit.0;
         VnodeTable { unsplit: ShardPair([main, annex]), state: self.state }
+    }
+
+    pub(super) fn overflow_mut(&mut self) -> &mut Option<Box<Overflow>> {
+        &mut self.state.overflow
     }
 
     #[inline]
@@ -416,7 +467,7 @@ impl TableMut<'_> {
         }
     }
 
-    /// The block of `key`, in order to change only where or how its value is stored.
+    /// The resident block of `key`, in order to change only where or how its value is stored.
     #[inline]
     pub(crate) fn find_to_move(&mut self, hash: u64, key: &[u8]) -> Option<&mut Block> {
         self.pair_mut(self.partition_of(hash)).find_mut(hash, key)
@@ -478,13 +529,18 @@ impl TableMut<'_> {
 
     /// Shrinks what is nearly empty, as far as one step allows. Returns whether it shrank anything.
     pub(super) fn shrink_if_sparse(&mut self, seed: HashSeed) -> bool {
+        self.shrink_if_sparser(seed, SPARSE_FACTOR)
+    }
+
+    /// The same for what has more than `factor` buckets per key.
+    pub(super) fn shrink_if_sparser(&mut self, seed: HashSeed, factor: usize) -> bool {
         let (version, mut buckets) = (self.state.version, 0);
         if self.is_split() && self.len() < SPLIT_KEYS_MIN.get() / SPARSE_FACTOR {
             self.rebuild(seed, 2 * self.len());
         }
         self.resize_pairs(&mut |pair, number| {
             let is_due = pair.buckets() > SHRINK_BUCKETS_MIN
-                && pair.len() < pair.buckets() / SPARSE_FACTOR
+                && pair.len() < pair.buckets() / factor
                 && buckets < SPLIT_KEYS_MIN.get() * SPARSE_FACTOR;
             buckets += if is_due { pair.buckets() } else { 0 };
             is_due && pair.shrink_to(seed, number, 2 * pair.len())

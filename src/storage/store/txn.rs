@@ -513,29 +513,38 @@ pub fn stage_changes<T>(
     act: impl FnOnce(&mut VnodeWrite<'_>, &StagedFrames, &mut ReceiptBytes) -> T,
 ) -> T {
     assert!(keys.journal.staged.is_none(), "transactions do not nest");
-    let (staged, mut receipt) = Default::default();
+    let mut changes = StagedChanges { keys, staged: Default::default(), receipt: SmallVec::new() };
+    let StagedChanges { keys, staged, receipt } = &mut changes;
     let staging = &mut VnodeWrite {
         last_accessed: Default::default(),
         has_viewed_large: Default::default(),
         table: keys.table.reborrow(),
         vnode: keys.vnode,
-        journal: VnodeLog { staged: Some(&staged), ..keys.journal },
-        ..*keys
+        journal: VnodeLog { staged: Some(staged), ..keys.journal },
+        ..**keys
     };
-    let done = act(staging, &staged, &mut receipt);
-    commit_staged(keys, staged.frames.borrow().as_ref(), &receipt);
-    done
+    act(staging, staged, receipt)
 }
 
-fn commit_staged(keys: &mut VnodeWrite<'_>, frames: &[u8], receipt: &[u8]) {
-    let log = keys.journal.log().expect("frames are staged only for a log");
-    if frames.is_empty() {
-        return add_idle_receipt(log, receipt);
-    }
-    let start = log.append_txn(once(keys.journal.vnode), frames, receipt);
-    for (offset, _, frame) in frames_of(frames) {
-        let to = LogPosition { offset: start.offset + offset, ..start };
-        relocate_staged(keys.store, &mut keys.table, (offset, frame), to);
+/// Commits on every exit path, like a [`TxnGuard`].
+struct StagedChanges<'a, 'k> {
+    keys: &'a mut VnodeWrite<'k>,
+    staged: StagedFrames,
+    receipt: ReceiptBytes,
+}
+
+impl Drop for StagedChanges<'_, '_> {
+    fn drop(&mut self) {
+        let (keys, frames) = (&mut *self.keys, self.staged.frames.get_mut());
+        let log = keys.journal.log().expect("frames are staged only for a log");
+        if frames.is_empty() {
+            return add_idle_receipt(log, &self.receipt);
+        }
+        let positions =
+            PositionMap::all(log.append_txn(once(keys.journal.vnode), frames, &self.receipt));
+        for (from, _, frame) in frames_of(frames) {
+            relocate_staged(keys.store, &mut keys.table, (from, frame), positions.resolve(from));
+        }
     }
 }
 
@@ -626,6 +635,11 @@ impl Drop for TxnGuard<'_> {
     /// Commits on every exit path, so that the log always has what memory holds.
     fn drop(&mut self) {
         self.commit(&[]);
+        #[cfg(any(test, feature = "simulation"))]
+        for nth in 0..self.locked.len() {
+            let mut keys = self.write_vnode(self.locked[nth].vnode).expect("it is locked");
+            super::overflow::eager_moves::before_unlock(&mut keys);
+        }
         for locked in &mut self.locked {
             self.store.published[locked.vnode.index()].update(locked.state(self.store));
         }

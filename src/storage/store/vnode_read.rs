@@ -9,6 +9,7 @@ use std::ops::Range;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
+use super::overflow::fetch::{fetch_locked, read_cached};
 use crate::log::frame::STATE_SIZE_MAX;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::{Actor, NodeId};
@@ -32,6 +33,9 @@ use super::accounting::{BlockStats, decoded, earliest};
 use super::block::{Block, Encoding};
 use super::cold_read::{ColdRecord, Tier};
 use super::table::TableRef;
+
+/// The rows of the overflow among which a random key is chosen.
+const SAMPLED_ROWS: usize = 16;
 
 /// Read access to one vnode, under its lock.
 pub struct VnodeRead<'a> {
@@ -267,7 +271,9 @@ impl<'a> VnodeRead<'a> {
         let tags = prefixes.start >> 8..=prefixes.end.saturating_sub(1) >> 8;
         let whole = prefixes.start & 0xFF == 0 && prefixes.end & 0xFF == 0;
         let wanted = |tag| tags.contains(&u32::from(tag));
-        self.table.visit_blocks(wanted, |block| {
+        let hashes =
+            u64::from(prefixes.start) << 48..=(u64::from(prefixes.end) << 48).wrapping_sub(1);
+        self.table.visit_blocks_near(hashes, wanted, |block| {
             if (whole || prefixes.contains(&((self.seed.hash_key(block.key()) >> 48) as u32)))
                 && let Some(view) = self.view_of(block)
             {
@@ -276,11 +282,16 @@ impl<'a> VnodeRead<'a> {
         });
     }
 
-    /// The key in a random bucket of the table, if there is a visible one.
-    pub fn key_in_random_bucket(&self, random: &mut fastrand::Rng) -> Option<&'a [u8]> {
-        let last = self.table.buckets().checked_sub(1)?;
-        let block = self.table.block_in(random.usize(..=last))?;
-        self.view_of(block).map(|_| block.key())
+    /// The key at a random place of the table or the overflow, if there is a visible one.
+    pub fn key_at_random(&self, random: &mut fastrand::Rng) -> Option<Vec<u8>> {
+        let (buckets, overflow) = (self.table.buckets(), self.table.overflow());
+        let at = random.usize(..=(buckets + overflow.map_or(0, |it| it.len())).checked_sub(1)?);
+        let name = |block: &Block| self.view_of(block).map(|_| block.key().to_vec());
+        if at < buckets {
+            return name(self.table.block_in(at)?);
+        }
+        let near = overflow?.sample(SAMPLED_ROWS, random);
+        name(random.choice(&near)?)
     }
 
     /// Visits the records of all keys, including tombstones, in the `wanted` Merkle buckets. Cold
@@ -316,9 +327,13 @@ impl<'a> VnodeRead<'a> {
         });
     }
 
-    /// Where the value of `key` is.
+    /// Where the value of `key` is. If only the disk can tell, it counts as cold.
     pub fn tier(&self, key: &[u8]) -> Tier {
-        match self.find(self.seed.hash_key(key), key) {
+        let hash = self.seed.hash_key(key);
+        if fetch_locked(self.table, (hash, key), &read_cached).is_err() {
+            return Tier::Cold;
+        }
+        match self.find(hash, key) {
             None => Tier::None,
             Some(block) if block.is_cold() => Tier::Cold,
             Some(block) => Tier::Hot { visited: self.tracks_access && block.is_visited() },
@@ -327,13 +342,15 @@ impl<'a> VnodeRead<'a> {
 
     /// Every key with a value, including expired ones.
     pub fn live_keys(&self) -> Vec<Vec<u8>> {
-        let live = |block: &&Block| is_alive(&block.encoding());
-        self.table.blocks().filter(live).map(|block| block.key().to_vec()).collect()
+        let mut keys = Vec::new();
+        let live_key = |block: &Block| is_alive(&block.encoding()).then(|| block.key().to_vec());
+        self.table.visit_blocks(|_| true, |block| keys.extend(live_key(block)));
+        keys
     }
 
     /// Number of stored keys, including tombstones.
     pub fn key_count(&self) -> usize {
-        self.table.len()
+        self.table.key_count()
     }
 }
 

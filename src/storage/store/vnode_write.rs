@@ -20,6 +20,8 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use super::large_change::edit_large;
+use super::overflow::OverflowSize;
+use super::overflow::recall::recall;
 use super::plain_tombstone::{delete_plain, put_over_tombstone};
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
@@ -455,7 +457,7 @@ impl VnodeWrite<'_> {
         let (is_only_replica, seed, now, journal) =
             (self.vnode.is_only_replica, self.seed(), self.now, self.journal);
         let generation = self.generation();
-        let found = self.table.find_mut(hash, key, &mut self.vnode.scans);
+        let found = self.table.find_mut(hash, key, self.vnode, self.store);
         let Some(block) = found else {
             let expire_at = expire_after(None, expire, now);
             let plain = PlainString { dot, n: 1, expire_at, value };
@@ -526,7 +528,7 @@ impl VnodeWrite<'_> {
     /// [released](Self::release).
     pub(crate) fn take_entry(&mut self, hash: u64, key: &[u8]) -> Entry {
         let seed = self.seed();
-        let found = self.table.find_mut(hash, key, &mut self.vnode.scans);
+        let found = self.table.find_mut(hash, key, self.vnode, self.store);
         let Some(block) = found else { return Entry::new() };
         match block.encoding() {
             Encoding::Plain(plain) => return Entry::from_plain(&plain),
@@ -571,7 +573,7 @@ impl VnodeWrite<'_> {
         no_deltas: bool,
     ) {
         let seed = self.seed();
-        let found = self.table.find_mut(hash, key, &mut self.vnode.scans);
+        let found = self.table.find_mut(hash, key, self.vnode, self.store);
         if let Some(block) = found
             && matches!(block.encoding(), Encoding::Large(_))
         {
@@ -598,7 +600,7 @@ impl VnodeWrite<'_> {
         position: LogPosition,
     ) {
         let (seed, generation) = (self.seed(), self.generation());
-        match self.table.find_mut(hash, key, &mut self.vnode.scans) {
+        match self.table.find_mut(hash, key, self.vnode, self.store) {
             Some(block) => {
                 if !self.tracks_access
                     && block.fits(plain)
@@ -654,7 +656,7 @@ impl VnodeWrite<'_> {
 
     /// Inserts or replaces the key's block. `new` has the statistics of `fresh`.
     pub(crate) fn store(&mut self, hash: u64, key: &[u8], fresh: Block, new: &BlockStats) {
-        let old = match self.table.find_mut(hash, key, &mut self.vnode.scans) {
+        let old = match self.table.find_mut(hash, key, self.vnode, self.store) {
             Some(block) => {
                 let old = BlockStats::of_replaced(self.store, self.vnode, hash, block);
                 let was_hot = self.tracks_access && !block.is_cold();
@@ -745,6 +747,9 @@ impl VnodeWrite<'_> {
 
     /// Takes a key's block out of the table. The caller accounts for it.
     pub(super) fn unlink(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
+        if self.vnode.has_keys_on_disk() {
+            recall(&mut self.table, (self.vnode, self.store), hash, key);
+        }
         let block = self.table.remove(hash, key)?;
         if self.vnode.scans.is_any() {
             self.vnode.scans.on_removed(hash, &block);
@@ -775,8 +780,7 @@ impl VnodeWrite<'_> {
 
     /// Records that a block's footprint has changed from `old` to `new`.
     pub(super) fn resize_blocks(&mut self, old: Footprint, new: Footprint) {
-        self.vnode.blocks = self.vnode.blocks.plus(new).without(old);
-        self.store.resize_blocks(old, new);
+        self.vnode.resize_blocks(self.store, old, new);
     }
 
     /// Whether all keys with a value are in `database`.
@@ -815,6 +819,8 @@ impl VnodeWrite<'_> {
             self.table.visit_blocks(|_| true, |it| scans.on_removed(seed.hash_key(it.key()), it));
         }
         self.resize_blocks(self.vnode.blocks, Footprint::default());
+        self.store.overflow.replace(self.vnode.overflow, OverflowSize::default());
+        *self.table.overflow_mut() = None;
         self.store.free_lazily(self.table.take());
         self.account_table();
         self.vnode.clear(position);
@@ -925,8 +931,6 @@ impl VnodeWrite<'_> {
 
     /// Updates the table's memory accounting after a possible rehash.
     pub(super) fn account_table(&mut self) {
-        let size = self.table.size();
-        self.store.resize_tables(self.vnode.table_bytes, size);
-        self.vnode.table_bytes = size;
+        self.vnode.resize_table(self.store, self.table.size());
     }
 }

@@ -3,6 +3,7 @@
 mod crash;
 mod gc_watermark;
 mod io_errors;
+mod overflow;
 mod point_in_time;
 mod recovery;
 mod spill;

@@ -27,6 +27,7 @@ use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
 use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_value::mutation::{Amount, Expire, Mutation};
+use kvorum_value::paging::PageStore;
 use kvorum_value::plain_string::PlainString;
 use kvorum_value::record::{self, Record};
 use kvorum_value::view::KeyReader;
@@ -110,7 +111,9 @@ fn recount(store: &Store) -> usize {
         table.table().blocks().map(|block| block.footprint().bytes).sum::<usize>()
             + table.table().size()
     });
-    vnodes.sum()
+    let cached =
+        store.pages.as_ref().map_or(0, |pages| pages.cached_bytes().load(Ordering::Relaxed));
+    vnodes.sum::<usize>() + store.overflow.index_memory() + cached
 }
 
 /// Sweeps until there is nothing left to do.
@@ -218,7 +221,8 @@ fn fill_up(store: &Store, each: impl Fn(usize)) -> (usize, usize) {
 /// tombstones.
 #[test]
 fn sweep_is_cheap_when_little_is_spillable() {
-    let budget = 2 << 20;
+    // Too little to move keys out.
+    let budget = 250 << 10;
     for (name_of, size) in [("long", 40), ("tiny", 1), ("gone", 40)] {
         let dir = tempfile::tempdir().unwrap();
         let store = started_store(dir.path());
@@ -232,7 +236,7 @@ fn sweep_is_cheap_when_little_is_spillable() {
         });
         let used = store.used();
         assert!(scanned < 64, "{scanned} buckets for each of {keys} {name_of} keys");
-        assert!(used as u64 > budget && used < 3 << 20, "full at {used} bytes of {name_of} keys");
+        assert!(used as u64 > budget && used < 375 << 10, "full at {used} bytes of {name_of} keys");
         // Deletes without tombstones free memory at once.
         (0..VNODES).for_each(|vnode| store.set_only_replica(VnodeId(vnode), true));
         for number in 0..keys / 2 {

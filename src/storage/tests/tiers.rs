@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::BytesMut;
 use proptest::prelude::*;
@@ -24,6 +25,7 @@ use crate::store::block::Encoding;
 use crate::store::cold_read::{LoadOutcome, ReadMode, Tier};
 use crate::store::footprint::Footprint;
 use crate::store::merge::MergeOutcome;
+use crate::store::overflow::eager_moves::move_all;
 use kvorum_anti_entropy::merkle::MerkleTree;
 use kvorum_base::fsync::FsyncPolicy;
 use kvorum_base::hash::{Digest, HashSeed};
@@ -31,6 +33,7 @@ use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
 use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_value::entry::Entry;
 use kvorum_value::mutation::{Amount, ContextWrite, Edit, Expire, Mutation};
+use kvorum_value::paging::PageStore;
 use kvorum_value::record::{self, Record};
 use kvorum_value::view::{KeyReader, ValueKind, ViewValue};
 
@@ -95,6 +98,8 @@ enum Step {
     Spill {
         located: bool,
     },
+    /// Moves the keys to the overflow.
+    MoveOut,
     Load(u8),
     /// Compacts the oldest frames away.
     Compact(usize),
@@ -136,6 +141,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..KEYS).prop_map(Step::Load),
         1 => (1usize..40).prop_map(Step::Compact),
         1 => (0usize..40).prop_map(Step::Lose),
+        2 => Just(Step::MoveOut),
         1 => Just(Step::Clear),
     ]
 }
@@ -300,38 +306,44 @@ fn check_sums(store: &Store) {
     let mut inexact = 0;
     let frames = stored_records(store).0;
     let table = store.table_to_read(VNODE);
-    for block in table.table().blocks() {
-        let hash = SEED.hash_key(block.key());
-        let stats = BlockStats::of(SEED, hash, block);
-        size = size.plus(block.footprint());
-        stored += stats.stored as u64;
-        // The frame size of a large entry is only an estimate.
-        if let Encoding::Large(entry) = block.encoding() {
-            let mut record = Vec::new();
-            record::encode_full_state(&mut record, block.key(), entry);
-            let exact = (HEADER_SIZE + record.len()) as i64;
-            // Dots are encoded relative to each leaf in memory, but relative to the first one in a
-            // record.
-            let estimate = stats.stored as i64;
-            assert!((exact - estimate).abs() < 64 + exact.max(estimate) / 3);
-            inexact += estimate - exact;
-        }
-        // Its State frame may have been written from other leaves than those that were spilled.
-        if matches!(block.encoding(), Encoding::ColdEntry(_))
-            && let Ok((_, Record::FullState(entry))) = record::decode(&frames[block.key()])
-            && entry.is_large()
-        {
-            let exact = (HEADER_SIZE + frames[block.key()].len()) as i64;
-            assert!((exact - stats.stored as i64).abs() < exact / 50);
-            inexact += stats.stored as i64 - exact;
-        }
-        cold += usize::from(block.is_cold());
-        tree.add(hash, stats.digest);
-    }
+    table.table().visit_blocks(
+        |_| true,
+        |block| {
+            let hash = SEED.hash_key(block.key());
+            let stats = BlockStats::of(SEED, hash, block);
+            let is_resident = table.table().find_resident(hash, block.key()).is_some();
+            size = if is_resident { size.plus(block.footprint()) } else { size };
+            stored += stats.stored as u64;
+            // The frame size of a large entry is only an estimate.
+            if let Encoding::Large(entry) = block.encoding() {
+                let mut record = Vec::new();
+                record::encode_full_state(&mut record, block.key(), entry);
+                let exact = (HEADER_SIZE + record.len()) as i64;
+                // Dots are encoded relative to each leaf in memory, but relative to the first one in a
+                // record.
+                let estimate = stats.stored as i64;
+                assert!((exact - estimate).abs() < 64 + exact.max(estimate) / 3);
+                inexact += estimate - exact;
+            }
+            // Its State frame may have been written from other leaves than those that were spilled.
+            if matches!(block.encoding(), Encoding::ColdEntry(_))
+                && let Ok((_, Record::FullState(entry))) = record::decode(&frames[block.key()])
+                && entry.is_large()
+            {
+                let exact = (HEADER_SIZE + frames[block.key()].len()) as i64;
+                assert!((exact - stats.stored as i64).abs() < exact / 50);
+                inexact += stats.stored as i64 - exact;
+            }
+            cold += usize::from(block.is_cold() || !is_resident);
+            tree.add(hash, stats.digest);
+        },
+    );
     let tables = table.table().size();
     drop(table);
-    assert_eq!((store.memory(), store.table_memory()), (size.bytes, tables));
-    assert_eq!(store.min_memory(), size.min_bytes + tables);
+    let index = store.overflow.index_memory();
+    let cached = store.pages.as_ref().map_or(0, |pages| pages.cached_bytes().load(Relaxed));
+    assert_eq!((store.memory(), store.table_memory()), (size.bytes + index + cached, tables));
+    assert_eq!(store.min_memory(), size.min_bytes + index + tables);
     assert_eq!(store.stored(|_| true), stored);
     assert_eq!(store.counts(VNODE).cold, cold);
     store.tree(VNODE, |kept| assert_eq!(kept.root(), tree.root()));
@@ -362,29 +374,32 @@ fn check_log(store: &Store, frames: &[Frame]) {
     };
     let table = store.table_to_read(VNODE);
     let mut states = Vec::new();
-    for block in table.table().blocks() {
-        let &(last, state) = newest.get(block.key()).expect("every stored key is in the log");
-        let state = state.expect("a Join frame follows a State frame");
-        states.push(state);
-        let position = block.position();
-        match block.encoding() {
-            Encoding::Plain(plain) => {
-                let mut record = Vec::new();
-                record::encode_plain(&mut record, block.key(), &plain);
-                assert_eq!((last.kind, &last.payload), (FrameKind::State, &record));
-                assert!(position.is_none_or(|position| position == last.place));
-            }
-            Encoding::Entry(_) | Encoding::Large(_) => {
-                assert!(position.unwrap() <= state.place);
-                if block.has_no_deltas() {
+    table.table().visit_blocks(
+        |_| true,
+        |block| {
+            let &(last, state) = newest.get(block.key()).expect("every stored key is in the log");
+            let state = state.expect("a Join frame follows a State frame");
+            states.push(state);
+            let position = block.position();
+            match block.encoding() {
+                Encoding::Plain(plain) => {
+                    let mut record = Vec::new();
+                    record::encode_plain(&mut record, block.key(), &plain);
+                    assert_eq!((last.kind, &last.payload), (FrameKind::State, &record));
+                    assert!(position.is_none_or(|position| position == last.place));
+                }
+                Encoding::Entry(_) | Encoding::Large(_) => {
+                    assert!(position.unwrap() <= state.place);
+                    if block.has_no_deltas() {
+                        assert_eq!((last.kind, Some(last.place)), (FrameKind::State, position));
+                    }
+                }
+                Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => {
                     assert_eq!((last.kind, Some(last.place)), (FrameKind::State, position));
                 }
             }
-            Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => {
-                assert_eq!((last.kind, Some(last.place)), (FrameKind::State, position));
-            }
-        }
-    }
+        },
+    );
     drop(table);
     assert!(states.into_iter().all(live));
 }
@@ -618,6 +633,7 @@ impl TierHarness {
             Step::Wait(ms) => self.now += ms,
             Step::Read(key) => drop(metadata_of(&self.ours, &name(*key), self.now)),
             Step::Spill { located } => self.spill(*located),
+            Step::MoveOut => self.ours.write(VNODE, UnixMs(self.now), move_all),
             Step::Load(key) => self.load(&name(*key)),
             Step::Compact(count) => self.compact(frames, *count),
             Step::Lose(from) => {

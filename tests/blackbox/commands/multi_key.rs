@@ -124,7 +124,8 @@ fn script_that_locks_in_any_order_causes_no_deadlock() {
 
 #[test]
 fn mset_at_the_memory_or_disk_limit_writes_nothing() {
-    for (limits, size) in [("--maxmemory 8mb", 20), ("--maxdisk 36mb --segment-size 1mb", 2_000)] {
+    for (limits, size) in [("--maxmemory 250kb", 20), ("--maxdisk 36mb --segment-size 1mb", 2_000)]
+    {
         let cluster = start(1, 1, limits);
         let (client, value) = (&mut cluster.client(1), incompressible(size));
         let mut writes = (0..2_000).map(|nth| {

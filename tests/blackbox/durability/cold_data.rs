@@ -139,16 +139,16 @@ fn data_ten_times_maxmemory_is_served_in_bounded_memory() {
 }
 
 #[test]
-fn memory_full_of_unspillable_keys_rejects_writes() {
+fn memory_that_is_too_small_to_move_keys_out_rejects_writes() {
     const OOM: &str = "OOM command not allowed when used memory > 'maxmemory'.";
     let options = Options::new(1, 1, 1, 1);
-    let cluster = Cluster::with(options.args("--maxmemory 4mb"));
+    let cluster = Cluster::with(options.args("--maxmemory 250kb"));
     let mut client = cluster.client(1);
     let tiny = |i: usize| vec!["SET".to_owned(), key(i), "x".to_owned()];
     let mut stored = 0;
     let mut rejected = 0;
     while rejected == 0 {
-        assert!(stored < 500_000, "{stored} keys in 4 MiB, and nothing was refused");
+        assert!(stored < 500_000, "{stored} keys in 250 KiB, and nothing was refused");
         let replies = client.pipeline((stored..stored + 1_000).map(tiny)).expect("answers");
         for reply in replies {
             match reply {
@@ -161,9 +161,9 @@ fn memory_full_of_unspillable_keys_rejects_writes() {
             }
         }
     }
-    println!("{stored} tiny keys in 4 MiB");
-    assert!(stored > 10_000);
-    assert!(used_memory(&mut client) <= (4 << 20) + (64 << 10));
+    println!("{stored} tiny keys in 250 KiB");
+    assert!(stored > 2_000);
+    assert!(used_memory(&mut client) <= (250 << 10) + (64 << 10));
     let replies = client.pipeline((0..stored).step_by(7).map(get)).expect("answers");
     assert!(replies.iter().all(|reply| *reply == Value::bulk("x")));
     // Commands that free memory are allowed, as in Redis.

@@ -50,7 +50,7 @@ pub(crate) struct Launch {
     pub(crate) regions: usize,
     /// Flags of every node, separated by spaces.
     pub(crate) flags: String,
-    /// Decides how many threads each node has.
+    /// Decides how many threads each node has, and whether keys move to disk.
     pub(crate) threads_seed: u64,
     /// The build that the initial members start on, if not the one under test.
     pub(crate) old_program: Option<PathBuf>,
@@ -63,6 +63,11 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
+    /// Whether all keys move to disk at once. Under limits, the memory decides that.
+    pub(crate) fn moves_keys_out(&self) -> bool {
+        self.conditions.is_none() && Rng::with_seed(!self.threads_seed).u8(..3) == 0
+    }
+
     /// The number of threads of a node. In the layout `spread` it also decides the number of lanes,
     /// which is all that it changes in the simulation.
     fn threads_of(&self, id: usize) -> u64 {

@@ -181,9 +181,9 @@ fn volatile_policies_evict_only_keys_with_a_ttl() {
             "{policy}"
         );
 
-        // With nothing left to evict, values spill until the keys alone fill the memory.
-        let errors = try_fill(&mut client, ("small", 0..90_000), 8, &[]);
-        assert!(errors.len() > 1_000 && errors.iter().all(|one| one.error_code() == Some("OOM")));
+        // With nothing left to evict, values and then keys move to disk.
+        assert_eq!(try_fill(&mut client, ("small", 0..90_000), 8, &[]), []);
+        assert!(info(&mut client, "memory", "keys_on_disk") > 0);
         assert_eq!(existing(&mut client, "kept", 0..500), 500, "{policy}");
     }
 }

@@ -70,6 +70,8 @@ impl Drop for Host {
 pub(crate) struct Testbed {
     machine_library: Option<PathBuf>,
     has_volumes: bool,
+    /// Whether keys are on disk whenever their vnode is not locked. Release builds ignore that.
+    moves_keys_out: bool,
     network: Arc<Network>,
     hosts: BTreeMap<usize, Host>,
     dir: TempDir,
@@ -81,6 +83,7 @@ impl Testbed {
         Testbed {
             machine_library: launch.uses_machines.then(|| machine::compile_library(dir.path())),
             has_volumes: launch.conditions.is_some(),
+            moves_keys_out: launch.moves_keys_out(),
             // TCP's backoff would count against the time in which writes must resume.
             network: Arc::new(Network::new(launch.conditions.is_none() && !launch.uses_machines)),
             hosts: BTreeMap::new(),
@@ -148,6 +151,7 @@ impl Testbed {
         let Host { at, machine, .. } = &self.hosts[&id];
         let mut command = old_program.map_or_else(program, Command::new);
         machine.iter().for_each(|machine| machine.host(&mut command));
+        command.envs(self.moves_keys_out.then_some(("KVORUM_TEST_OVERFLOW", "1")));
         command.arg("server").args(flags.split_ascii_whitespace());
         command.arg("--data-dir").arg(self.data_dir(id));
         let log = self.append_to(&format!("node-{id}.log"));

@@ -27,6 +27,7 @@ use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::txn_table_key;
 use kvorum_storage::store::expire::ExpireOutcome;
+use kvorum_storage::store::overflow::due_keys::expiries_recalled_until;
 
 use super::slot_locks::SharedTxnTable;
 use super::{GroupScope, LinearGroup};
@@ -262,7 +263,8 @@ impl Scheduler {
             let Some(vnode) =
                 vnodes.clone().map(VnodeId).find(|vnode| store.has_expiry_due(*vnode, now))
             else {
-                self.local.expired_events.sweep(now);
+                let all = self.local.own_vnodes().map(VnodeId);
+                self.local.expired_events.sweep(expiries_recalled_until(store, all, now));
                 return false;
             };
             vnodes.start = vnode.0;

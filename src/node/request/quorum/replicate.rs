@@ -34,6 +34,7 @@ impl QuorumCoordinator {
             if self.engine.store.is_script_running() && self.local.is_behind_script(task) {
                 return locked_out();
             }
+            self.local.fetch_keys(batch, task)?;
             let hit_stats = batch.hit_stats;
             let outcome = match self.digest_read_peer(task, &plan) {
                 Some(peer) => self.begin_digest_read(batch, task, &plan, peer, out, reply_to)?,

@@ -12,7 +12,7 @@ use kvorum_ring::database::Database;
 use kvorum_value::mutation::Mutation;
 
 use super::{SIZE_MAX, TxnExecutor};
-use crate::request::fan_out::{can_clear_vnode, has_valid_flush_args, is_flushed};
+use crate::request::flush::{can_clear_vnode, has_valid_flush_args, is_flushed};
 use crate::request::scan;
 
 /// Approximate WAL bytes of a delete, excluding the key name.
@@ -81,18 +81,20 @@ impl TxnExecutor<'_, '_> {
 
     /// Deletes every key, or those of one database.
     fn flush(&mut self, only: Option<Database>, vnodes: &[VnodeId], out: &mut Reply) {
-        let (mut keys, mut cleared) = (Vec::new(), Vec::new());
+        let (mut keys, mut cleared, mut size) = (Vec::new(), Vec::new(), self.txn.size());
         for &vnode in vnodes {
             let Some(locked) = self.txn.write_vnode(vnode) else { continue };
             if can_clear_vnode(only, &locked) {
                 cleared.push(vnode);
-            } else {
-                let live = locked.read().live_keys().into_iter();
-                keys.extend(live.filter(|key| is_flushed(only, key)));
+            } else if size <= SIZE_MAX {
+                for key in locked.read().live_keys().into_iter().filter(|key| is_flushed(only, key))
+                {
+                    size += key.len() + TOMBSTONE_SIZE;
+                    keys.push(key);
+                }
             }
         }
-        let size: usize = keys.iter().map(|key| key.len() + TOMBSTONE_SIZE).sum();
-        if self.txn.size() + size > SIZE_MAX {
+        if size > SIZE_MAX {
             return out
                 .error("ERR the transaction would change too much: delete fewer keys at once");
         }

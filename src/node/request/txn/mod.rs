@@ -64,6 +64,7 @@ use kvorum_script::source::ScriptSource;
 use kvorum_storage::log::CommitPoint;
 use kvorum_storage::store::loaded_values::LoadedValues;
 use kvorum_storage::store::no_touch::TouchGuard;
+use kvorum_storage::store::overflow::fetch::has_keys_on_disk;
 use kvorum_storage::store::txn::TxnGuard;
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::apply::ApplyError;
@@ -800,6 +801,11 @@ impl TxnExecutor<'_, '_> {
         self.read_commit
             .take_if(|commit| !self.executor.engine.extend_commit_to_keys(command, commit));
         let _touch = spec.touch_override().map(TouchGuard::set);
+        if unlikely!(has_keys_on_disk(&self.executor.engine.store))
+            && !self.fetch_keys(spec, args, out)
+        {
+            return;
+        }
         if spec.has_one_key(args)
             && !self.write.events.classes.contains(EventClass::Miss)
             && let Some(mut keys) =
@@ -863,6 +869,16 @@ impl TxnExecutor<'_, '_> {
         }
     }
 
+    /// Reads a command's keys that have left memory. Returns `false` after an error reply.
+    #[inline(never)] // Common requests skip it.
+    fn fetch_keys(&mut self, spec: &Spec, args: &[&[u8]], out: &mut Reply) -> bool {
+        let keys = &mut spec.key_positions(args).into_iter().flatten().map(|at| args[at]);
+        let fetched = self.loaded.fetch(self.txn, keys);
+        fetched
+            .map_err(|why| out.error(format!("ERR the value is on disk and cannot be read: {why}")))
+            .is_ok()
+    }
+
     /// Runs a command's handler. Unlike outside a transaction, what it lacks is locked or loaded
     /// here, because the locks cannot be released.
     fn run_handler(&mut self, spec: &Spec, args: &[&[u8]], out: &mut Reply) {
@@ -883,7 +899,8 @@ impl TxnExecutor<'_, '_> {
             if unlikely!(!unlocked.is_empty()) {
                 out.bytes.truncate(mark);
                 match self.lock_more(&unlocked) {
-                    Ok(()) => continue,
+                    Ok(()) if self.fetch_keys(spec, args, out) => continue,
+                    Ok(()) => return,
                     Err(why) => return out.error(why),
                 }
             }

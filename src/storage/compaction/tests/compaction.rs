@@ -282,7 +282,7 @@ proptest! {
 pub(crate) const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 5 };
 pub(crate) const SEED: HashSeed = HashSeed(7);
 pub(crate) const NOW: UnixMs = UnixMs(1_700_000_000_000);
-pub(in crate::compaction) const ACTOR: Actor = Actor(1 << 16);
+pub(crate) const ACTOR: Actor = Actor(1 << 16);
 const OTHER: Actor = Actor(2 << 16);
 pub(crate) const UNREPLICATED: VnodeId = VnodeId(6);
 
@@ -305,7 +305,16 @@ impl StoreFixture {
         dir: &Path,
         budget: u64,
     ) -> io::Result<StoreFixture> {
-        let options = Options { segment_size: 1_500, fsync: FsyncPolicy::No };
+        StoreFixture::open_with(disk, dir, budget, 1_500)
+    }
+
+    pub(crate) fn open_with(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        budget: u64,
+        segment_size: u32,
+    ) -> io::Result<StoreFixture> {
+        let options = Options { segment_size, fsync: FsyncPolicy::No };
         let tick = Duration::from_millis(20);
         let log = Log::open_with_tick(disk, dir.to_owned(), LAYOUT, options, tick)?;
         let store = Arc::new(Store::with_log(LAYOUT.vnodes, SEED, log.clone()));
@@ -316,7 +325,7 @@ impl StoreFixture {
         assert_eq!(report.corruptions, []);
         log.start(report.hlc_max)?;
         let shared = CompactionHandle::new();
-        let compactor = Compactor::new(log.clone(), store.clone(), shared.clone(), 1_500);
+        let compactor = Compactor::new(log.clone(), store.clone(), shared.clone(), segment_size);
         Ok(StoreFixture { log, store, shared, compactor })
     }
 

@@ -18,6 +18,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -643,6 +644,15 @@ impl SimFile {
         let state = self.disk.lock_powered()?;
         if state.epoch == self.epoch { Ok(state) } else { Err(power_is_off()) }
     }
+
+    /// A test's store outlives the power, and a file without a name is a part of its memory.
+    fn lock_to_read(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        self.lock_powered().or_else(|off| {
+            let state = self.disk.0.lock();
+            let has_name = state.names.values().any(|it| *it == DirEntry::File(self.number));
+            if state.epoch == self.epoch && !has_name { Ok(state) } else { Err(off) }
+        })
+    }
 }
 
 impl DiskFile for SimFile {
@@ -653,7 +663,7 @@ impl DiskFile for SimFile {
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         self.disk.hold(READS);
-        let state = self.lock_powered()?;
+        let state = self.lock_to_read()?;
         if state.read_fails {
             return Err(io::Error::from_raw_os_error(INPUT_OUTPUT));
         }
@@ -665,7 +675,7 @@ impl DiskFile for SimFile {
     }
 
     fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        if self.lock_powered().map(|state| state.not_cached || state.delay.calls & READS != 0)? {
+        if self.lock_to_read().map(|state| state.not_cached || state.delay.calls & READS != 0)? {
             return Ok(None);
         }
         let wanted = buffer.len();
@@ -674,6 +684,12 @@ impl DiskFile for SimFile {
 
     fn len(&self) -> io::Result<u64> {
         Ok(self.lock_powered()?.inodes[self.number].live.len() as u64)
+    }
+
+    fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
+        let live = &mut self.lock_powered()?.inodes[self.number].live;
+        live.iter_mut().take(bytes.end as usize).skip(bytes.start as usize).for_each(|it| *it = 0);
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

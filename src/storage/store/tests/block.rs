@@ -60,12 +60,12 @@ fn size_classes_match_allocator() {
 #[test]
 fn visited_flag_ignores_first_access_after_load() {
     let plain = plain_of(1, 1, 1, None, None, b"v");
-    let mut block = Block::plain(9, b"k", &plain, None).mark_just_loaded();
+    let block = Block::plain(9, b"k", &plain, None).mark_just_loaded();
     block.visit();
     assert!(!block.is_visited());
     block.visit();
     assert!(block.is_visited() && block.take_visited() && !block.take_visited());
-    let mut block = block.mark_just_loaded();
+    let block = block.mark_just_loaded();
     assert!(block.take_visited() && !block.take_visited());
     block.visit();
     assert!(block.is_visited());

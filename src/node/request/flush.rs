@@ -1,0 +1,213 @@
+//! FLUSHALL and FLUSHDB at the coordinator of some vnodes. An only replica drops a vnode's keys;
+//! with several, a flush marker stands for their tombstones. Otherwise they are deleted one by one.
+
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use crate::common::batch::{Batch, CommandRecords, ReplyTo, TakeReplyTo};
+use crate::common::reply_queue::ReplyBytes;
+use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::engine::Engine;
+use kvorum_base::id::VnodeId;
+use kvorum_command::spec::ReplyMerge;
+use kvorum_coordinator::admission::AdmissionError;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_coordinator::reachability::check_quorum;
+use kvorum_coordinator::sloppy_quorum::QuorumPlan;
+use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
+use kvorum_runtime::task::block_in_place;
+use kvorum_storage::store::overflow::fetch::has_keys_on_disk;
+use kvorum_storage::store::overflow::recall::delete_each_key;
+use kvorum_storage::store::vnode_set::VnodeSet;
+use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::view::KeyReader;
+
+use super::quorum::QuorumCoordinator;
+
+/// The least memory that the delete of one key takes until it is replicated.
+const DELETE_SIZE: u64 = 64;
+
+const TOO_MANY_DELETES: &str = "ERR the flush spares some keys, and the deletes of the others \
+    would exceed maxmemory: nothing was deleted, use SCAN and UNLINK";
+const NO_MARKERS: &str =
+    "TRYAGAIN a flush of so many keys needs all members to be up and upgraded: nothing was deleted";
+
+impl QuorumCoordinator {
+    /// Deletes every key of `vnodes`, which this node coordinates, or those of one database.
+    pub(super) fn flush_vnodes(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        only: Option<Database>,
+        vnodes: &[VnodeId],
+        out: &mut Reply,
+        reply_to: TakeReplyTo<'_>,
+    ) -> RequestOutcome {
+        if let Some(error) = self.engine.write_error(request.spec.flags, batch.now) {
+            return reply_error(out, error.to_string());
+        }
+        let all = VnodeSet::new(vnodes.iter().copied(), self.engine.store.vnode_count());
+        let has_markers = self.replication.all_support_flush_markers();
+        // At level `quorum`, a replica that has missed a marker could serve what it covers.
+        let is_strict = |vnode| self.cluster.strictest_at(vnode).is_strict();
+        let is_group = self.local.role.is_group();
+        let unmarked = vnodes.iter().copied().filter(|&vnode| {
+            is_group
+                || self.cluster.routes.replicas(vnode).len() > 1
+                    && (!has_markers || is_strict(vnode))
+        });
+        let needs_markers = exceeds_memory(&self.engine, unmarked, only, is_group);
+        if needs_markers && (is_group || !has_markers) {
+            return reply_error(out, if is_group { TOO_MANY_DELETES } else { NO_MARKERS });
+        }
+        let uses_marker = |vnode| has_markers && (needs_markers || !is_strict(vnode));
+        let plans = all.as_slice().iter().map(|&vnode| {
+            self.plan_flush(vnode, request.quorum_override, needs_markers && is_strict(vnode))
+        });
+        let mut plans = match plans.collect::<Result<Vec<QuorumPlan>, String>>() {
+            Ok(plans) => plans.into_iter(),
+            Err(why) => return reply_error(out, why),
+        };
+        let mut waiting: Vec<(VnodeId, QuorumPlan, CommandRecords)> = Vec::new();
+        let flush = &mut |vnode, keys: &mut VnodeWrite<'_>| {
+            let records = flush_vnode(&self.engine, keys, only, uses_marker(vnode));
+            let plan = plans.next().filter(|_| !records.ends.is_empty());
+            waiting.extend(plan.map(|plan| (vnode, plan, records)));
+        };
+        // Move the runtime's other tasks to another thread meanwhile.
+        block_in_place(|| {
+            let marked = vnodes.iter().copied().filter(|&vnode| uses_marker(vnode));
+            VnodeSet::new(marked, self.engine.store.vnode_count())
+                .prepare_flush(&self.engine.store, batch.now);
+            all.write_each(&self.engine.store, &self.local.exclusive_txn, batch.now, flush)
+        });
+        // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.
+        vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
+        batch.events.on_flushed();
+        self.local.blocked.signal_flush();
+        if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
+            for (vnode, _, records) in waiting {
+                batch.records = records;
+                self.replicate(batch, vnode, &[], None, 1);
+            }
+            out.ok();
+            return DONE;
+        }
+        let rule = MergeRule::Merge(ReplyMerge::Ok);
+        let gather = ScatterGather::new(rule, request.protocol, true, waiting.len(), reply_to());
+        let gather = Arc::new(gather);
+        for (index, (vnode, plan, records)) in waiting.into_iter().enumerate() {
+            batch.records = records;
+            let reply_to = ReplyTo::Part { gather: gather.clone(), index };
+            let ok: ReplyBytes = SmallVec::from_slice(b"+OK\r\n");
+            self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
+        }
+        RequestOutcome::PENDING
+    }
+
+    /// The quorum plan for deleting all keys of `vnode`, or the text of an error reply.
+    fn plan_flush(
+        &self,
+        vnode: VnodeId,
+        quorum_override: QuorumOverride,
+        needs_all: bool,
+    ) -> Result<QuorumPlan, String> {
+        let (quorum, routes) = (self.cluster.strictest_at(vnode), &self.cluster.routes);
+        let coordinator = routes.route(vnode).coordinator;
+        if routes.has_home(vnode) && coordinator.is_none_or(|peer| routes.is_remote(peer)) {
+            return Err(AdmissionError::CoordinatorChanging.to_string());
+        }
+        let effective = quorum.effective(quorum_override, routes.replicas(vnode).len());
+        let mut effective = effective.map_err(|why| why.to_string())?;
+        if needs_all {
+            effective.w = routes.replicas(vnode).len() as u8;
+        }
+        check_quorum(routes.route(vnode).eligible, effective.w).map_err(|why| why.to_string())?;
+        Ok(QuorumPlan::replicas_only(effective, quorum.w))
+    }
+}
+
+/// Whether a flush would delete more keys of `vnodes` one by one than memory holds. A group does
+/// that only in vnodes in which other keys stay.
+fn exceeds_memory(
+    engine: &Engine,
+    vnodes: impl Iterator<Item = VnodeId>,
+    only: Option<Database>,
+    is_group: bool,
+) -> bool {
+    let deletes = |vnode| {
+        let databases = engine.store.databases(vnode).into_iter();
+        let flushed =
+            databases.filter(|&(it, _)| only.map_or(it != Database::INTERNAL, |only| only == it));
+        let count: usize = flushed.map(|(_, keys)| keys.live).sum();
+        if is_group && count == engine.store.counts(vnode).live { 0 } else { count as u64 }
+    };
+    has_keys_on_disk(&engine.store)
+        && engine.has_memory_limit()
+        && vnodes.map(deletes).sum::<u64>() * DELETE_SIZE > engine.data_limits().memory
+}
+
+/// FLUSHALL and FLUSHDB take SYNC or ASYNC, and nothing else.
+pub(super) fn has_valid_flush_args(args: &[&[u8]]) -> bool {
+    let is_mode =
+        |arg: &&[u8]| arg.eq_ignore_ascii_case(b"sync") || arg.eq_ignore_ascii_case(b"async");
+    args.len() <= 2 && args[1..].iter().all(is_mode)
+}
+
+/// Whether a flush of the database `only`, or of all, deletes `key`. Functions stay, as in Redis.
+pub(super) fn is_flushed(only: Option<Database>, key: &[u8]) -> bool {
+    match only {
+        Some(only) => only == Database::of(key),
+        None => Database::of(key) != Database::INTERNAL,
+    }
+}
+
+/// Whether the flush deletes every key of this vnode, and no other replica could resurrect one.
+pub(super) fn can_clear_vnode(only: Option<Database>, vnode: &VnodeWrite<'_>) -> bool {
+    let is_all_flushed = match only {
+        Some(only) => vnode.has_only_database(only),
+        None => vnode.live_in(Database::INTERNAL) == 0,
+    };
+    vnode.is_only_replica() && is_all_flushed
+}
+
+/// Deletes a vnode's keys, or those of one database. Returns the records for the other replicas.
+fn flush_vnode(
+    engine: &Engine,
+    keys: &mut VnodeWrite<'_>,
+    only: Option<Database>,
+    use_marker: bool,
+) -> CommandRecords {
+    let (mut records, actor) = (CommandRecords::default(), engine.actor());
+    // A tombstone may be of a delete that the other replicas still lack.
+    if only.is_some_and(|database| keys.live_in(database) == 0) && !keys.has_tombstones() {
+        return records;
+    }
+    if can_clear_vnode(only, keys) {
+        keys.clear_as_only_replica();
+    } else if use_marker
+        && !keys.is_only_replica()
+        && keys.clear_database(only, actor, &mut records.bytes)
+    {
+        if !records.bytes.is_empty() {
+            records.end_record();
+        }
+    } else {
+        delete_each_key(keys, &|key| is_flushed(only, key), &mut |keys, key| {
+            if keys.needs_load(key, &Mutation::Delete)
+                && let Err(why) = keys.load_locked(key)
+            {
+                engine.report_cold_read_error(keys.vnode_id(), &why);
+            } else if keys.apply(key, &Mutation::Delete, actor, &mut records.bytes).is_ok()
+                && !keys.is_only_replica()
+            {
+                records.end_record();
+            }
+        });
+    }
+    records
+}
