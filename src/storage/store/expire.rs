@@ -239,7 +239,7 @@ impl VnodeWrite<'_> {
             let is_gone = self.delete_if_expired(key, actor, out);
             if is_gone { (ExpireOutcome::Key, fields) } else { NOTHING }
         };
-        if let Some(at) = self.find(hash, key).and_then(first_expiry_of) {
+        if let Some(at) = self.table.read().find_resident(hash, key).and_then(first_expiry_of) {
             let is_stuck = outcome == ExpireOutcome::Nothing && at <= self.now;
             let at = if is_stuck { retry_at } else { at };
             self.vnode.expiry_index.add(hash, at, self.now);

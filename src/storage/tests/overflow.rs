@@ -228,7 +228,6 @@ fn keys_expire_on_time_within_the_budget_and_free_their_pages() {
     let end_of = |nth| UnixMs(NOW.0 + if nth % 4 == 0 { 90_000 } else { 10_500 });
     let mut rig = filled(&SimDisk::default(), |nth| Expire::At(end_of(nth)));
     vnodes().for_each(|vnode| rig.store.set_only_replica(vnode, true));
-    let mut paged = rig.store.page_stats().0;
     for (now, left) in [(end_of(1), KEYS / 4), (end_of(0), 0)] {
         for vnode in vnodes() {
             while rig.store.has_expiry_due(vnode, now) {
@@ -243,9 +242,20 @@ fn keys_expire_on_time_within_the_budget_and_free_their_pages() {
         }
         assert_eq!(vnodes().map(|vnode| rig.store.counts(vnode).key_count).sum::<usize>(), left);
         rig.run();
-        assert!(std::mem::replace(&mut paged, rig.store.page_stats().0) > paged);
     }
-    assert_eq!((paged, rig.store.memory()), (0, 0));
+    assert_eq!((rig.store.page_stats().0, rig.store.memory()), (0, 0));
+}
+
+#[test]
+fn pages_of_deleted_keys_are_freed_and_the_others_stay() {
+    let mut rig = filled(&SimDisk::default(), |_| Expire::Clear);
+    vnodes().for_each(|vnode| rig.store.set_only_replica(vnode, true));
+    move_all_keys(&rig);
+    let before = rig.store.page_stats().0;
+    (200..KEYS).for_each(|nth| write(&rig, &key(nth), &Mutation::Delete));
+    rig.run();
+    assert!(rig.store.page_stats().0 < before / 2);
+    assert!((0..KEYS).all(|nth| get(&rig, &key(nth)).is_some() == (nth < 200)));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! the tests, and for the binary that they are built with.
 
 use std::cell::Cell;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::key_sweep::move_out;
 use crate::store::vnode_write::VnodeWrite;
@@ -14,7 +15,7 @@ thread_local! {
 }
 
 pub(in crate::store) fn before_unlock(keys: &mut VnodeWrite<'_>) {
-    if keys.store.moves_eagerly && keys.table.len() > 0 {
+    if keys.store.moves_eagerly && keys.table.len() > 0 && !keys.store.overflow.is_paused.load(Relaxed) {
         move_all(keys);
     }
 }
