@@ -5,30 +5,25 @@
 #   docker build -t kvorum .
 #   docker run --rm -p 127.0.0.1:6379:6379 kvorum
 #
-# The build is profile-guided. With --build-arg PROFILE=none it takes a third of the time.
 # For a three-node cluster, see compose.yaml.
 
 FROM rust:1.95-slim-bookworm AS build
 
 # jemalloc is built from C with make; BLAKE3 has parts in C and assembly. Python collects the
-# licence notices, and runs the load for the profile.
+# licence notices.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends build-essential python3 \
-    && rm -rf /var/lib/apt/lists/* \
-    && rustup component add llvm-tools
+    && rm -rf /var/lib/apt/lists/*
 
-ARG PROFILE
 WORKDIR /src
 COPY . .
 
 # Cache the registry and the compiled crates between builds, outside the image.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    host=$(rustc --print host-tuple) \
-    && { [ "$PROFILE" = none ] || flags=-Cprofile-use=$(scripts/package/profile.sh); } \
-    && RUSTFLAGS=$flags cargo build --release --locked --package kvorum --bin kvorum --target "$host" \
-    && cp "target/$host/release/kvorum" /usr/local/bin/kvorum \
-    && python3 scripts/package/notices.py "$host" >/copyright
+    cargo build --release --locked --bin kvorum \
+    && cp target/release/kvorum /usr/local/bin/kvorum \
+    && python3 scripts/package/notices.py "$(rustc --print host-tuple)" >/copyright
 
 FROM debian:bookworm-slim
 

@@ -5,9 +5,7 @@
 #   scripts/package.sh --arch NAME         builds for amd64, arm64 or all, on either kind of machine
 #   scripts/package.sh --binary FILE       packs this one, for amd64 or arm64: what it was built for
 #   scripts/package.sh --output DIR        puts the files there, not into target/package
-#   scripts/package.sh --profile FILE      uses this output of package/profile.sh, or `none`
 #
-# The build for this machine's architecture is profile-guided, which takes three times as long.
 # The program is linked against glibc 2.17, whatever this machine has, by Zig's C compiler. The
 # script installs that under target/ with pip. It names anything else that is missing before it builds.
 #
@@ -22,14 +20,14 @@ cd "$(dirname "$0")/.."
 OLDEST_GLIBC=2.17
 
 fail() { echo "package.sh: $*" >&2; exit 1; }
-usage() { sed -n '2,14s/^# \{0,1\}//p' "$0"; exit "$1"; }
+usage() { sed -n '2,12s/^# \{0,1\}//p' "$0"; exit "$1"; }
 has() { command -v "$1" >/dev/null; }
 
 target_dir=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 tools=$target_dir/package-tools
 declare -A architecture_of=([x86_64]=amd64 [aarch64]=arm64)
 
-binary='' profile='' output=$PWD/target/package machines=()
+binary='' output=$PWD/target/package machines=()
 while [[ $# -gt 0 ]]; do
   case $1 in
     --binary | --output)
@@ -37,10 +35,6 @@ while [[ $# -gt 0 ]]; do
       path=$2
       [[ $path == /* ]] || path=$here/$path
       if [[ $1 == --binary ]]; then binary=$path; else output=$path; fi ;;
-    --profile)
-      profile=${2-}
-      [[ $profile == none ]] || profile=$(cd "$here" && realpath -qe "$profile") \
-        || fail '--profile needs an existing file, or none' ;;
     --arch)
       case ${2-} in
         amd64 | x86_64 | x86-64) machines=(x86_64) ;;
@@ -83,23 +77,13 @@ install_zig() {
 # The newest version of the C library that a program asks for is the oldest that it starts on.
 glibc_of() { grep -aoE 'GLIBC_2\.[0-9]+' "$1" | sort -uV | tail -n 1 | cut -d _ -f 2; }
 
-# The compiler silently ignores a profile in which the functions have other names.
-fits_profile() { grep -qaFf <(grep -aoE '_ZN11kvorum_node[0-9A-Za-z_]+17h[0-9a-f]{16}E' "$binary") "$profile"; }
-
 # Sets $binary to a new build for $machine.
 build() {
-  local target=$machine-unknown-linux-gnu needed flags=${RUSTFLAGS-} guided=()
-  if [[ $machine == "$(uname -m)" && $profile != none ]]; then
-    [[ -n $profile ]] || profile=$(scripts/package/profile.sh)
-    flags+=" -Cprofile-use=$profile"
-    # cargo-zigbuild turns this off, which would give the functions other names than in the profile.
-    guided=(--config target-applies-to-host=true)
-  fi
+  local target=$machine-unknown-linux-gnu needed
   # Zig would strip the function names too, which a backtrace needs.
-  RUSTFLAGS=$flags PATH=$tools/bin:$PATH cargo-zigbuild rustc --release --locked -p kvorum --bin kvorum \
-    --target "$target.$OLDEST_GLIBC" "${guided[@]}" -- -C strip=none
+  PATH=$tools/bin:$PATH cargo-zigbuild rustc --release --locked -p kvorum --bin kvorum \
+    --target "$target.$OLDEST_GLIBC" -- -C strip=none
   binary=$target_dir/$target/release/kvorum
-  [[ ${#guided[@]} == 0 ]] || fits_profile || fail "$profile is not from this source and compiler"
   needed=$(glibc_of "$binary")
   dpkg --compare-versions "$needed" le "$OLDEST_GLIBC" || fail "$binary needs glibc $needed, not $OLDEST_GLIBC"
 }

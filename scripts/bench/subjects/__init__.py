@@ -28,7 +28,6 @@ from bench.subjects import (
     sweep,
     three,
     tiers,
-    training,
     transactions,
 )
 
@@ -90,5 +89,4 @@ SUBJECTS = {
     "tail": Subject(log.tail, "valkey storage_load"),
     "restart": Subject(restart.restart, "redis storage_load", hidden_in_docs=["CPU seconds"]),
     "import": Subject(restart.import_rdb, "redis"),
-    "training": Subject(training.run, "replay_load", is_documented=False),
 }
