@@ -28,6 +28,7 @@ use kvorum_storage::compaction::snapshot::replace_snapshot;
 use kvorum_storage::compaction::{CompactionHandle, Compactor, compaction_loop};
 use kvorum_storage::load::recover;
 use kvorum_storage::log::LogError;
+use kvorum_storage::store::overflow::fetch::fetch_buckets;
 use kvorum_storage::store::spill_backlog::SpillBacklog;
 
 use super::Engine;
@@ -361,6 +362,10 @@ impl Engine {
 
     async fn scrub_tree(&self, vnode: VnodeId) {
         for group in self.store.bucket_groups(vnode) {
+            if let Err(why) = fetch_buckets(&self.store, vnode, group) {
+                error!(vnode = vnode.0, %why, "cannot read some keys from the page file; a restart rebuilds it");
+                return sleep(SCRUB_EVERY).await;
+            }
             let repaired = self.store.recompute_tree(vnode, group);
             self.metrics.tree_buckets_checked.add(u64::from(group.len()));
             if repaired > 0 {

@@ -127,7 +127,12 @@ impl Router {
         }
         let database = request.database;
         let (store, mark) = (&self.engine.store, out.bytes.len());
-        let all = PerVnodeReader { store, now: batch.now, is_incomplete: false.into() };
+        let all = PerVnodeReader {
+            store,
+            now: batch.now,
+            is_incomplete: false.into(),
+            error: None.into(),
+        };
         match kind {
             FanOutCommand::DbSize => scan::count(&all, database, vnodes, out),
             FanOutCommand::Keys => scan::list(&all, (database, request.args[1]), vnodes, out),
@@ -161,6 +166,13 @@ impl Router {
                     reply_to,
                 );
             }
+        }
+        if let Some(why) = all.error.take() {
+            out.bytes.truncate(mark);
+            return reply_error(
+                out,
+                format!("ERR some keys are on disk and cannot be read: {why}"),
+            );
         }
         if all.is_incomplete.get() {
             // This time it is deferred, unless the script has ended.

@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use smallvec::SmallVec;
+use tokio::sync::Semaphore;
 
 use super::local::LocalExecutor;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
@@ -76,6 +77,9 @@ struct ParkedRequest {
     pub(crate) reply_to: Mutex<Option<ReplyTo>>,
 }
 
+/// So many requests of a node read from the disk at once. Each takes a thread and its memory.
+const DISK_THREADS_MAX: usize = 32;
+
 type ParkedQueue = VecDeque<Arc<ParkedRequest>>;
 
 /// The keys in whose queues a request waits. None if it holds locks: the others may wait for it.
@@ -92,10 +96,19 @@ fn is_first(queues: &ParkedQueues, parked: &Arc<ParkedRequest>) -> bool {
 }
 
 /// The per-key queues of parked requests.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ColdRequests {
     parked: AtomicUsize,
     queues: Mutex<ParkedQueues>,
+    /// The groups use those of the node.
+    disk_threads: Semaphore,
+}
+
+impl Default for ColdRequests {
+    fn default() -> ColdRequests {
+        let (parked, queues) = Default::default();
+        ColdRequests { parked, queues, disk_threads: Semaphore::new(DISK_THREADS_MAX) }
+    }
 }
 
 impl ColdRequests {
@@ -262,8 +275,7 @@ impl Scheduler {
         let Some(this) = self.this.upgrade() else { return };
         let wanted = first.capacity_wait.filter(|_| !self.has_capacity_for(&first));
         if wanted.is_none() && self.local.busy_script_for_parked(&first).is_none() {
-            spawn_blocking(move || this.run_parked_queue(first));
-            return;
+            return this.spawn_parked_queue(first);
         }
         spawn(async move {
             let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
@@ -277,8 +289,7 @@ impl Scheduler {
                 .await;
             *first.busy_error.lock() = busy;
             let Some(wanted) = wanted.filter(|_| busy.is_none()) else {
-                spawn_blocking(move || this.run_parked_queue(first));
-                return;
+                return this.spawn_parked_queue(first);
             };
             this.replication.count_deferred(requester, true);
             let guard = this.replication.wait_for_capacity(wanted, first.vnode, first.size).await;
@@ -288,6 +299,19 @@ impl Scheduler {
             let _ = spawn_blocking(move || running.run_parked_queue(first)).await;
             drop(guard);
         });
+    }
+
+    /// A request that needs the disk waits for a thread, unless others may wait for its locks.
+    fn spawn_parked_queue(self: Arc<Self>, first: Arc<ParkedRequest>) {
+        if first.cold_keys.lock().is_empty() || first.request.with(holds_locks) {
+            spawn_blocking(move || self.run_parked_queue(first));
+        } else if let Some(node) = self.coordinator.executor.upgrade() {
+            spawn(async move {
+                let _turn = node.local.parked.disk_threads.acquire().await;
+                // The thread has already reported any panic.
+                let _ = spawn_blocking(move || self.run_parked_queue(first)).await;
+            });
+        }
     }
 
     /// Runs a parked request; that of a group only if this node still leads it.

@@ -3,6 +3,7 @@
 //! Vnodes are read one at a time, or all together while a transaction has them locked.
 
 use std::cell::Cell;
+use std::io;
 use std::ops::Range;
 
 use kvorum_base::id::VnodeId;
@@ -12,6 +13,8 @@ use kvorum_command::args::scan::{ScanArgs, ScanCursor};
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 use kvorum_storage::store::Store;
+use kvorum_storage::store::overflow::fetch::fetch_hashes;
+use kvorum_storage::store::overflow::hashes_of_prefixes;
 use kvorum_storage::store::txn::TxnGuard;
 use kvorum_storage::store::vnode_read::VnodeRead;
 use kvorum_value::view::KeyView;
@@ -68,6 +71,8 @@ pub(super) struct PerVnodeReader<'a> {
     pub(super) now: UnixMs,
     /// Set once a vnode was left out because a long-running script holds it.
     pub(super) is_incomplete: Cell<bool>,
+    /// Set once keys were left out because they cannot be read.
+    pub(super) error: Cell<Option<io::Error>>,
 }
 
 impl KeySource for PerVnodeReader<'_> {
@@ -94,6 +99,13 @@ impl KeySource for PerVnodeReader<'_> {
             None
         };
         self.store.read_unless_busy(vnode, self.now, skip, |keys| Some(read(keys)))
+    }
+
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
+        match fetch_hashes(self.store, vnode, hashes_of_prefixes(at.clone())) {
+            Ok(()) => _ = self.read(vnode, |keys| keys.scan(at, visit)),
+            Err(why) => self.error.set(Some(why)),
+        }
     }
 }
 

@@ -53,6 +53,17 @@ fn wiped_node_gets_all_keys_within_its_memory() {
     });
 }
 
+#[test]
+fn shards_move_keys_out_although_each_has_little_memory() {
+    simulate(|| {
+        let args = format!("--level linear --layout spread --vnodes 16 {LIMIT}");
+        let cluster = &Cluster::with(Options::new(3, 3, 2, 2).args(&args));
+        run(cluster, 1, "DBSIZE");
+        fill(cluster, "");
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64));
+    });
+}
+
 /// The long values leave stubs, which only the scan finds.
 #[test]
 fn keys_survive_compaction_and_a_restart() {
@@ -127,10 +138,13 @@ fn key_on_an_unreadable_page_gets_an_error_and_is_not_missing() {
         fill(cluster, "");
         cluster.set_reads_failing(1, true);
         let undeclared = "EVAL return(redis.call('EXISTS',ARGV[1])) 0 #";
-        for command in ["GET #", "EXISTS #", "SETNX # 2", "DEL # other", "INCR #", undeclared] {
+        for command in
+            ["GET #", "EXISTS #", "SETNX # 2", "DEL # other", "INCR #", "SCAN 0", undeclared]
+        {
             let reply = try_run(cluster, 1, &command.replace('#', &key));
             assert!(reply.text().contains("cannot be read"), "{command}: {reply:?}");
         }
+        settle();
         cluster.set_reads_failing(1, false);
         assert_eq!(run(cluster, 1, &format!("GET {key}")), Value::bulk("1"));
     });

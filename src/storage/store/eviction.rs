@@ -41,6 +41,11 @@ const CANDIDATES_PER_VICTIM: usize = 8;
 const BUCKETS_PER_DRAW: usize = 16;
 const DRAWS_MAX: usize = 256;
 
+/// The rows of a draw from the overflow: about a page. After so many of those in a row have found
+/// nothing, memory is tried first.
+const ROWS_PER_DRAW: usize = 64;
+const FUTILE_READS_MAX: usize = 2;
+
 /// An excess up to this fraction of the limit may be evicted by several batches.
 const URGENT_DIVISOR: usize = 64;
 
@@ -317,7 +322,7 @@ impl Store {
         self.is_script_running() && self.is_write_locked(vnode)
     }
 
-    /// Samples the keys of `vnodes`, each with the same probability, and returns those to evict.
+    /// Samples the keys of `vnodes`, preferring those on disk, and returns those to evict.
     /// There are some unless the sample has no evictable key.
     pub fn choose_victims(
         &self,
@@ -333,14 +338,20 @@ impl Store {
         };
         let ends: Vec<(VnodeId, usize)> = vnodes.map(&mut running_total).collect();
         let mut sample = Vec::with_capacity(SAMPLE_SIZE + BUCKETS_PER_DRAW);
-        for _ in 0..DRAWS_MAX {
+        let mut futile_reads = 0;
+        for draws in 0..DRAWS_MAX {
             if total == 0 || sample.len() >= SAMPLE_SIZE {
                 break;
             }
             let nth = random.usize(..total);
             let (vnode, _) = ends[ends.partition_point(|&(_, end)| end <= nth)];
-            if !self.is_held_by_script(vnode) {
-                self.read(vnode, now, |keys| keys.draw(vnode, policy_of, random, &mut sample));
+            if self.is_held_by_script(vnode) {
+                continue;
+            }
+            let before = sample.len();
+            let may_read = futile_reads < FUTILE_READS_MAX || before == 0 && draws >= DRAWS_MAX / 2;
+            if self.read(vnode, now, |keys| keys.draw(may_read, policy_of, random, &mut sample)) {
+                futile_reads = if sample.len() == before { futile_reads + 1 } else { 0 };
             }
         }
         worst_share(sample, random)
@@ -376,23 +387,25 @@ impl<'a> VnodeRead<'a> {
         }
     }
 
-    /// Adds the evictable keys of some adjacent buckets, or rows of the overflow, to `sample`.
+    /// Adds the evictable keys of some adjacent buckets, or rows of the overflow, to `sample`. Returns
+    /// whether it has read the overflow.
     fn draw(
         &self,
-        vnode: VnodeId,
+        may_read: bool,
         policy_of: PolicyLookup<'_>,
         random: &mut Rng,
         sample: &mut Vec<Victim>,
-    ) {
-        let buckets = self.table.buckets();
+    ) -> bool {
+        let (vnode, buckets) = (self.table.vnode(), self.table.buckets());
         let (first, salt) = (random.usize(..buckets.max(1)), random.u64(..));
         let blocks = || {
             let drawn = first..first + BUCKETS_PER_DRAW.min(buckets);
             drawn.filter_map(|at| self.table.block_in(at % buckets))
         };
-        let is_drawn = |it: &&Overflow| random.usize(..self.key_count().max(1)) < it.len();
+        let is_drawn =
+            |it: &&Overflow| may_read && random.usize(..self.key_count().max(1)) < it.len();
         let on_disk = self.table.overflow().filter(is_drawn);
-        let on_disk = on_disk.map(|overflow| overflow.sample(BUCKETS_PER_DRAW, random));
+        let on_disk = on_disk.map(|overflow| overflow.sample(ROWS_PER_DRAW, random));
         blocks().for_each(super::table::prefetch_start);
         for block in blocks().filter(|_| on_disk.is_none()).chain(on_disk.iter().flatten()) {
             let hash = self.seed.hash_key(block.key());
@@ -402,6 +415,7 @@ impl<'a> VnodeRead<'a> {
                 sample.push(Victim { order, rank, hash, vnode });
             }
         }
+        on_disk.is_some()
     }
 
     /// The order and the rank of a key, if it is evictable.

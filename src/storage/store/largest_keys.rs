@@ -10,6 +10,8 @@ use kvorum_value::view::ValueKind;
 
 use super::Store;
 use super::block::{Block, Encoding};
+use super::overflow::fetch::fetch_hashes;
+use super::overflow::hashes_of_prefixes;
 use super::vnode_read::VnodeRead;
 
 /// Buckets that are read under one lock.
@@ -38,7 +40,7 @@ fn value_size(block: &Block) -> usize {
 
 impl Store {
     /// Merges the keys of `vnode` into `largest`, which keeps the `count` largest, in descending
-    /// order. A key that a concurrent write moves may be missed.
+    /// order. A key that a concurrent write moves, or that cannot be read, may be missed.
     pub fn collect_largest(
         &self,
         vnode: VnodeId,
@@ -67,14 +69,16 @@ impl Store {
                 (end < keys.table.buckets()).then_some(end)
             });
         }
-        let mut next_hash = Some(0u64);
-        while let Some(first) = next_hash {
-            next_hash = self.read(vnode, now, |keys| {
-                let overflow = keys.table.overflow()?;
-                let last = first.saturating_add(overflow.width_of(BUCKETS_PER_STEP));
-                overflow.visit_blocks(first..=last, &|_| true, &mut |block| add(keys, block));
-                last.checked_add(1)
-            });
+        let steps = self.counts(vnode).on_disk.div_ceil(BUCKETS_PER_STEP).min(1 << 16);
+        for step in 0..steps {
+            let [first, end] = [step, step + 1].map(|step| ((step << 16) / steps) as u32);
+            let hashes = hashes_of_prefixes(first..end);
+            if fetch_hashes(self, vnode, hashes.clone()).is_ok() {
+                self.read(vnode, now, |keys| {
+                    let Some(overflow) = keys.table.overflow() else { return };
+                    overflow.visit_blocks(hashes, &|_| true, &mut |block| add(keys, block));
+                });
+            }
         }
     }
 }

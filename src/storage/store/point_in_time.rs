@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::BytesMut;
 use hashbrown::HashTable;
 
+use super::overflow::fetch::fetch_hashes;
+use super::overflow::hashes_of_tags;
 use crate::log::{Log, PinnedFrame};
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
@@ -239,7 +241,7 @@ impl PointInTime {
         &mut self,
         mut visit: impl FnMut(&[u8], Record<'_>) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let scanned = self.scan_step();
+        let scanned = self.scan_step()?;
         // After the step, so that no copy follows the last one.
         self.visit_with_copies(scanned, &mut visit)?;
         Ok(!self.vnodes.is_empty())
@@ -306,14 +308,21 @@ impl PointInTime {
         Arc::ptr_eq(&scan.copies, &self.copies)
     }
 
-    fn scan_step(&mut self) -> KeyBatch {
+    fn scan_step(&mut self) -> io::Result<KeyBatch> {
         let (store, mut batch) = (&*self.store, KeyBatch::default());
-        let Some(&vnode) = self.vnodes.last() else { return batch };
+        let Some(&vnode) = self.vnodes.last() else { return Ok(batch) };
+        let own =
+            |scans: &VnodeScans| scans.0.iter().position(|it| self.is_own(it)).expect("it is left");
+        let tags = {
+            let state = store.state(vnode);
+            let steps = (state.key_count / STEP_KEYS).max(state.stored / STEP_SIZE) + 1;
+            let first = state.scans.0[own(&state.scans)].next_tag;
+            first..first + TAGS.div_ceil(steps)
+        };
+        fetch_hashes(store, vnode, hashes_of_tags(tags.clone()))?;
         let (locked, mut state) = (store.table_to_read(vnode), store.state(vnode));
-        let steps = (state.key_count / STEP_KEYS).max(state.stored / STEP_SIZE) + 1;
-        let at = state.scans.0.iter().position(|scan| self.is_own(scan)).expect("it is left");
+        let at = own(&state.scans);
         let scan = &mut state.scans.0[at];
-        let tags = scan.next_tag..scan.next_tag + TAGS.div_ceil(steps);
         let is_unchanged =
             |key: &[u8]| scan.changed.is_empty() || !scan.is_changed(store.seed.hash_key(key), key);
         locked.table().visit_blocks(
@@ -330,7 +339,7 @@ impl PointInTime {
             drop((state, locked, done));
             self.vnodes.pop();
         }
-        batch
+        Ok(batch)
     }
 }
 

@@ -111,6 +111,8 @@ const BUDGET_UNREACHABLE: usize = usize::MAX / 2;
 #[derive(Debug, Default)]
 pub(crate) struct SpillState {
     budget: AtomicUsize,
+    /// The budget of all stores that share it.
+    pub(super) total_budget: AtomicUsize,
     /// Whether a budget was ever set.
     had_budget: AtomicBool,
     /// Bytes of the budget kept free because the process uses more memory than is accounted for.
@@ -214,6 +216,7 @@ impl Store {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         self.sweep.had_budget.fetch_or(bytes > 0, Ordering::Relaxed);
         self.sweep.budget.store(bytes, Ordering::Release);
+        self.sweep.total_budget.store(bytes, Ordering::Relaxed);
         self.sweep.reserve.store(bytes / INITIAL_RESERVE_DIVISOR, Ordering::Relaxed);
         self.sweep.backoff_until.store(0, Ordering::Relaxed);
     }

@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use super::overflow::fetch::{fetch_locked, read_cached};
+use super::overflow::hashes_of_prefixes;
 use crate::log::frame::STATE_SIZE_MAX;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::{Actor, NodeId};
@@ -271,9 +272,7 @@ impl<'a> VnodeRead<'a> {
         let tags = prefixes.start >> 8..=prefixes.end.saturating_sub(1) >> 8;
         let whole = prefixes.start & 0xFF == 0 && prefixes.end & 0xFF == 0;
         let wanted = |tag| tags.contains(&u32::from(tag));
-        let hashes =
-            u64::from(prefixes.start) << 48..=(u64::from(prefixes.end) << 48).wrapping_sub(1);
-        self.table.visit_blocks_near(hashes, wanted, |block| {
+        self.table.visit_blocks_near(hashes_of_prefixes(prefixes.clone()), wanted, |block| {
             if (whole || prefixes.contains(&((self.seed.hash_key(block.key()) >> 48) as u32)))
                 && let Some(view) = self.view_of(block)
             {

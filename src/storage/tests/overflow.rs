@@ -14,6 +14,7 @@ use crate::store::overflow::eager_moves::move_all;
 use crate::store::overflow::fetch::fetch_key;
 use crate::store::point_in_time::PointInTime;
 use kvorum_anti_entropy::merkle::BucketSet;
+use kvorum_base::eviction_policy::EvictionPolicy;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_value::mutation::{Amount, Expire, Mutation};
@@ -256,6 +257,18 @@ fn pages_of_deleted_keys_are_freed_and_the_others_stay() {
     rig.run();
     assert!(rig.store.page_stats().0 < before / 2);
     assert!((0..KEYS).all(|nth| get(&rig, &key(nth)).is_some() == (nth < 200)));
+}
+
+#[test]
+fn victims_come_from_disk_but_unevictable_keys_there_cost_few_reads() {
+    let rig = filled(&SimDisk::default(), |_| Expire::Clear);
+    move_all_keys(&rig);
+    let choose =
+        |policy| rig.store.choose_victims(vnodes(), NOW, &|_| policy, &mut Rng::with_seed(1));
+    assert!(choose(EvictionPolicy::AllKeysLru).len() > 20);
+    (KEYS..KEYS + 200).for_each(|nth| put(&rig, nth, b"1", Expire::At(UnixMs(2 * NOW.0))));
+    let reads = reads_during(&rig, || assert!(!choose(EvictionPolicy::VolatileLru).is_empty()));
+    assert!(reads < 20, "{reads} reads");
 }
 
 #[test]

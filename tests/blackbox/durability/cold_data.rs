@@ -6,6 +6,7 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::{compressible, noise};
 use crate::support::poll::until;
 
+use std::path::Path;
 use std::time::Duration;
 
 const MAXMEMORY: u64 = 4 << 20;
@@ -176,4 +177,26 @@ fn memory_that_is_too_small_to_move_keys_out_rejects_writes() {
             reply => Err(format!("{reply:?}")),
         }
     });
+}
+
+/// A tmpfs cannot tell whether a read would block, so each of these reads takes a thread.
+#[test]
+fn keys_beyond_memory_survive_a_crash_and_are_read_within_the_limit() {
+    const COUNT: usize = 200_000;
+    let options = Options::new(1, 1, 1, 1).data_root(Path::new("/dev/shm"));
+    let mut cluster = Cluster::with(options.args("--maxmemory 4mb"));
+    let (mut client, before) = (cluster.client(1), cluster.rss_bytes(1));
+    for first in (0..COUNT).step_by(1_000) {
+        let sets = (first..first + 1_000).map(|i| vec!["SET".to_owned(), key(i), "x".to_owned()]);
+        assert_eq!(client.pipeline(sets).expect("answers"), vec![Value::ok(); 1_000]);
+    }
+    cluster.kill(1);
+    cluster.restart(1);
+    let mut client = cluster.client(1);
+    assert_eq!(client.run("DBSIZE").expect("an answer"), Value::Integer(COUNT as i64));
+    let on_disk = client.info("memory", "keys_on_disk").expect("INFO");
+    assert!(on_disk.parse::<usize>().unwrap() > COUNT / 2, "{on_disk}");
+    let replies = client.pipeline((0..COUNT).step_by(50).map(get)).expect("answers");
+    assert_eq!(replies, vec![Value::bulk("x"); COUNT / 50]);
+    assert_bounded(&mut cluster, before, "after reading keys from disk");
 }

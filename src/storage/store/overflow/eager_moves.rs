@@ -15,7 +15,10 @@ thread_local! {
 }
 
 pub(in crate::store) fn before_unlock(keys: &mut VnodeWrite<'_>) {
-    if keys.store.moves_eagerly && keys.table.len() > 0 && !keys.store.overflow.is_paused.load(Relaxed) {
+    if keys.store.moves_eagerly
+        && keys.table.len() > 0
+        && !keys.store.overflow.is_paused.load(Relaxed)
+    {
         move_all(keys);
     }
 }

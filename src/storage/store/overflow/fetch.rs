@@ -6,18 +6,21 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use kvorum_anti_entropy::merkle::BucketSet;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::task::block_in_place;
 
+use super::hash_ranges_of;
 use super::sorted_run::ExtentReader;
 use crate::store::Store;
 use crate::store::cold_read::ReadMode;
 use crate::store::page_file::Extent;
 use crate::store::table::TableRef;
+use crate::store::vnode_read::VnodeRead;
 
 /// Fails with `WouldBlock` instead of waiting.
 pub(in crate::store) fn read_cached(
@@ -120,4 +123,38 @@ pub(crate) fn fetch_for_frames(
             Ok(())
         })
     })
+}
+
+/// Reads and verifies the pages of a vnode that have these hashes, before a scan. That then finds
+/// them in the operating system's cache.
+///
+/// # Errors
+/// A page cannot be read.
+pub fn fetch_hashes(store: &Store, vnode: VnodeId, hashes: RangeInclusive<u64>) -> io::Result<()> {
+    let mut next = has_keys_on_disk(store).then_some(*hashes.start());
+    while let Some(first) = next.filter(|first| hashes.contains(first)) {
+        next = read_off_lock(|read| {
+            let fetch_range = |keys: &VnodeRead<'_>| {
+                let Some(overflow) = keys.table.overflow() else { return Ok(None) };
+                let index = overflow.range_of(first);
+                for run in overflow.ranges[index].runs() {
+                    run.read(run.pages_of(&hashes), read)?;
+                }
+                Ok(overflow.last_of(index).checked_add(1))
+            };
+            store.read_unless_busy(vnode, UnixMs(0), || Ok(None), fetch_range)
+        })?;
+    }
+    Ok(())
+}
+
+/// The same for the keys of some Merkle buckets.
+///
+/// # Errors
+/// A page cannot be read.
+pub fn fetch_buckets(store: &Store, vnode: VnodeId, buckets: BucketSet) -> io::Result<()> {
+    if !has_keys_on_disk(store) {
+        return Ok(());
+    }
+    hash_ranges_of(buckets.iter()).into_iter().try_for_each(|it| fetch_hashes(store, vnode, it))
 }

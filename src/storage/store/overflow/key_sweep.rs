@@ -56,7 +56,7 @@ pub(in crate::store) fn can_move_keys(store: &Store) -> bool {
 }
 
 fn can_overflow(store: &Store) -> bool {
-    store.pages.is_some() && store.sweep.budget() >= BUDGET_MIN
+    store.pages.is_some() && store.sweep.total_budget.load(Relaxed) >= BUDGET_MIN
 }
 
 pub(super) fn filter_bits(store: &Store) -> usize {

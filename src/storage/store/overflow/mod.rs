@@ -15,8 +15,8 @@
 //!   invariant L cover both, so a move changes none of them, and backups need not learn of it.
 //! - A key is changed only in the table.
 //! - The table's lookups and scans include the overflow, unless their names say "resident". If they
-//!   have to, they wait for the disk under the lock, and end the process if it fails. So requests
-//!   and merges [fetch](fetch) their keys first.
+//!   have to, they wait for the disk under the lock, and end the process if it fails. So work
+//!   that can fail [fetches](fetch) its pages first.
 
 mod bloom_filter;
 pub mod due_keys;
@@ -172,14 +172,18 @@ impl Overflow {
     }
 
     /// Visits the rows with these hashes, and caches none.
-    fn visit_rows(&self, hashes: RangeInclusive<u64>, visit: &mut dyn FnMut(OverflowRow<'_>)) {
+    fn visit_rows(
+        &self,
+        hashes: RangeInclusive<u64>,
+        visit: &mut dyn FnMut(OverflowRow<'_>),
+    ) -> io::Result<()> {
         let ranges = &self.ranges[self.range_of(*hashes.start())..=self.range_of(*hashes.end())];
         for run in ranges.iter().flat_map(OverflowRange::runs) {
-            let pages = run.read(run.pages_of(&hashes), &read_blocking);
-            let pages = pages.unwrap_or_else(stop_for_lost_page);
+            let pages = run.read(run.pages_of(&hashes), &read_blocking)?;
             let rows = run.rows(&pages).filter(|(_, row)| hashes.contains(&row.hash));
             rows.for_each(|(_, row)| visit(row));
         }
+        Ok(())
     }
 
     /// Visits the blocks with these hashes whose tags are `wanted`.
@@ -191,12 +195,11 @@ impl Overflow {
         visit: &mut dyn FnMut(&Block),
     ) {
         let tags = tag_of(*hashes.start())..=tag_of(*hashes.end());
-        let tags: Vec<u8> = tags.filter(|&tag| wanted(tag)).collect();
-        for adjacent in tags.chunk_by(|one, next| one + 1 == *next) {
-            let first = usize::from(adjacent[0]);
-            let (first, last) = hashes_of_tags(first..first + adjacent.len()).into_inner();
+        for adjacent in hash_ranges_of(tags.filter(|&tag| wanted(tag))) {
+            let (first, last) = adjacent.into_inner();
             let (first, last) = (first.max(*hashes.start()), last.min(*hashes.end()));
-            self.visit_rows(first..=last, &mut |row| visit(&row.to_block()));
+            self.visit_rows(first..=last, &mut |row| visit(&row.to_block()))
+                .unwrap_or_else(stop_for_lost_page);
         }
     }
 
@@ -214,23 +217,24 @@ impl Overflow {
                 if near.binary_search(&row.hash).is_ok() {
                     visit(&row.to_block());
                 }
-            });
+            })
+            .unwrap_or_else(stop_for_lost_page);
         }
     }
 
     /// How many consecutive hashes have about `count` rows.
-    pub(super) fn width_of(&self, count: usize) -> u64 {
+    fn width_of(&self, count: usize) -> u64 {
         (u64::MAX / self.len().max(1) as u64).saturating_mul(count as u64)
     }
 
-    /// The blocks of about `count` adjacent rows. Each row is equally likely.
+    /// The blocks of about `count` adjacent rows. Each row that can be read is equally likely.
     pub(super) fn sample(&self, count: usize, random: &mut fastrand::Rng) -> Vec<Block> {
         let (first, mut blocks) = (random.u64(..), Vec::new());
         let (last, wraps) = first.overflowing_add(self.width_of(count));
         let mut add = |row: OverflowRow<'_>| blocks.push(row.to_block());
-        self.visit_rows(first..=if wraps { u64::MAX } else { last }, &mut add);
+        let _ = self.visit_rows(first..=if wraps { u64::MAX } else { last }, &mut add);
         if wraps {
-            self.visit_rows(0..=last, &mut add);
+            let _ = self.visit_rows(0..=last, &mut add);
         }
         blocks
     }
@@ -315,8 +319,19 @@ impl Overflow {
     }
 }
 
+/// The hashes whose upper 16 bits are in `prefixes`.
+pub fn hashes_of_prefixes(prefixes: Range<u32>) -> RangeInclusive<u64> {
+    u64::from(prefixes.start) << 48..=(u64::from(prefixes.end.min(1 << 16)) << 48).wrapping_sub(1)
+}
+
 /// The hashes that have these tags.
 pub(crate) fn hashes_of_tags(tags: Range<usize>) -> RangeInclusive<u64> {
-    let first_of = |tag: usize| u8::try_from(tag).map_or(0, |tag| u64::from(tag) << 56);
-    first_of(tags.start)..=first_of(tags.end).wrapping_sub(1)
+    hashes_of_prefixes((tags.start as u32) << 8..(tags.end as u32) << 8)
+}
+
+/// The same for any ascending tags.
+fn hash_ranges_of(tags: impl Iterator<Item = u8>) -> Vec<RangeInclusive<u64>> {
+    let tags: Vec<usize> = tags.map(usize::from).collect();
+    let adjacent = tags.chunk_by(|one, next| one + 1 == *next);
+    adjacent.map(|tags| hashes_of_tags(tags[0]..tags[0] + tags.len())).collect()
 }
