@@ -146,9 +146,14 @@ fn exceeds_memory(
         let count: usize = flushed.map(|(_, keys)| keys.live).sum();
         if is_group && count == engine.store.counts(vnode).live { 0 } else { count as u64 }
     };
+    are_too_many_deletes(engine, || vnodes.map(deletes).sum())
+}
+
+/// Whether so many deletes at once would not fit in memory, because their keys do not.
+pub(super) fn are_too_many_deletes(engine: &Engine, count: impl FnOnce() -> u64) -> bool {
     has_keys_on_disk(&engine.store)
         && engine.has_memory_limit()
-        && vnodes.map(deletes).sum::<u64>() * DELETE_SIZE > engine.data_limits().memory
+        && count() * DELETE_SIZE > engine.data_limits().memory
 }
 
 /// FLUSHALL and FLUSHDB take SYNC or ASYNC, and nothing else.

@@ -114,6 +114,17 @@ fn flush_of_more_keys_than_fit_needs_all_replicas_at_level_quorum() {
 }
 
 #[test]
+fn transaction_refuses_to_flush_more_keys_than_fit() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, LIMIT);
+        fill(cluster, "");
+        let reply = try_run(cluster, 1, "EVAL return(redis.call('FLUSHALL')) 0");
+        assert!(reply.text().contains("would change too much"), "{reply:?}");
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64));
+    });
+}
+
+#[test]
 fn flush_of_one_database_spares_the_keys_of_another() {
     simulate(|| {
         for (nodes, level) in [(1, (1, 1, 1)), (3, EVENTUAL)] {

@@ -12,7 +12,9 @@ use kvorum_ring::database::Database;
 use kvorum_value::mutation::Mutation;
 
 use super::{SIZE_MAX, TxnExecutor};
-use crate::request::flush::{can_clear_vnode, has_valid_flush_args, is_flushed};
+use crate::request::flush::{
+    are_too_many_deletes, can_clear_vnode, has_valid_flush_args, is_flushed,
+};
 use crate::request::scan;
 
 /// Approximate WAL bytes of a delete, excluding the key name.
@@ -81,22 +83,26 @@ impl TxnExecutor<'_, '_> {
 
     /// Deletes every key, or those of one database.
     fn flush(&mut self, only: Option<Database>, vnodes: &[VnodeId], out: &mut Reply) {
-        let (mut keys, mut cleared, mut size) = (Vec::new(), Vec::new(), self.txn.size());
+        const TOO_MUCH: &str =
+            "ERR the transaction would change too much: delete fewer keys at once";
+        let (mut listed, mut cleared, mut count) = (Vec::new(), Vec::new(), 0);
         for &vnode in vnodes {
             let Some(locked) = self.txn.write_vnode(vnode) else { continue };
             if can_clear_vnode(only, &locked) {
                 cleared.push(vnode);
-            } else if size <= SIZE_MAX {
-                for key in locked.read().live_keys().into_iter().filter(|key| is_flushed(only, key))
-                {
-                    size += key.len() + TOMBSTONE_SIZE;
-                    keys.push(key);
-                }
+            } else {
+                count += only.map_or(locked.read().key_count(), |it| locked.live_in(it));
+                listed.push(vnode);
             }
         }
-        if size > SIZE_MAX {
-            return out
-                .error("ERR the transaction would change too much: delete fewer keys at once");
+        if are_too_many_deletes(&self.executor.engine, || count as u64) {
+            return out.error(TOO_MUCH);
+        }
+        let live = listed.into_iter().filter_map(|it| Some(self.txn.read_vnode(it)?.live_keys()));
+        let keys: Vec<_> = live.flatten().filter(|key| is_flushed(only, key)).collect();
+        let size: usize = keys.iter().map(|key| key.len() + TOMBSTONE_SIZE).sum();
+        if self.txn.size() + size > SIZE_MAX {
+            return out.error(TOO_MUCH);
         }
         for vnode in cleared {
             self.txn
