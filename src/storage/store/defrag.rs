@@ -1,5 +1,5 @@
 //! A pass of defragmentation over a store: shrinks sparse tables, and
-//! [relocates](kvorum_base::relocation) blocks and the chunks of collections.
+//! [relocates](kvorum_base::relocation) blocks, the chunks of collections, and overflows' indexes.
 //!
 //! Invariant: a step holds one vnode's lock for a bounded time, and changes no key.
 //!
@@ -38,6 +38,8 @@ pub struct DefragPass {
     /// `None` once all buckets of the vnode are visited.
     buckets: Option<TableCursor>,
     has_begun: bool,
+    /// The next range of its overflow.
+    range: Option<usize>,
     /// The key hashes of the collections that are left of those buckets, each with its next chunk.
     collections: Vec<(u64, usize)>,
 }
@@ -71,7 +73,14 @@ impl DefragPass {
     ) -> bool {
         if !self.has_begun {
             self.has_begun = !store.write(vnode, UnixMs(0), |keys| keys.shrink_if_sparse());
-            self.buckets = Some(TableCursor::default());
+            (self.range, self.buckets) = (Some(0), Some(TableCursor::default()));
+        } else if let Some(first) = self.range {
+            let mut locked = store.table_to_write(vnode);
+            self.range = locked
+                .table_mut()
+                .overflow_mut()
+                .as_mut()
+                .and_then(|it| it.defragment(first, step));
         } else if !self.collections.is_empty() {
             store.write(vnode, UnixMs(0), |keys| self.relocate_collections(keys, step));
         } else if let Some(cursor) = self.buckets {

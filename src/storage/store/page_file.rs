@@ -228,9 +228,15 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
+    /// Writes at least one byte.
     pub(super) fn write(file: &Arc<PageFile>, serial: u32, bytes: Vec<u8>) -> io::Result<Extent> {
         let len = bytes.len() as u32;
         Ok(Extent { offset: file.write_extent(bytes)?, file: file.clone(), len, serial })
+    }
+
+    /// An extent that takes no space.
+    pub(super) fn empty(file: &Arc<PageFile>) -> Extent {
+        Extent { file: file.clone(), offset: 0, len: 0, serial: 0 }
     }
 
     pub(super) fn read(&self, bytes: Range<u32>, mode: ReadMode) -> io::Result<Vec<u8>> {
@@ -240,7 +246,9 @@ impl Extent {
 
 impl Drop for Extent {
     fn drop(&mut self) {
-        self.file.extents.lock().free(self.offset, extent_len(self.len));
+        if self.len > 0 {
+            self.file.extents.lock().free(self.offset, extent_len(self.len));
+        }
     }
 }
 

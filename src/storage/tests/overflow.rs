@@ -10,12 +10,14 @@ use fastrand::Rng;
 use crate::compaction::tests::compaction::{ACTOR, LAYOUT, NOW, StoreFixture, log_dir, vnode_of};
 use crate::log::tests::sim_disk::SimDisk;
 use crate::store::cold_read::{LoadOutcome, ReadMode};
+use crate::store::defrag::DefragPass;
 use crate::store::overflow::eager_moves::move_all;
 use crate::store::overflow::fetch::fetch_key;
 use crate::store::point_in_time::PointInTime;
 use kvorum_anti_entropy::merkle::BucketSet;
 use kvorum_base::eviction_policy::EvictionPolicy;
 use kvorum_base::id::VnodeId;
+use kvorum_base::relocation::MoveEverything;
 use kvorum_base::time::UnixMs;
 use kvorum_value::mutation::{Amount, Expire, Mutation};
 use kvorum_value::view::KeyReader;
@@ -269,6 +271,16 @@ fn victims_come_from_disk_but_unevictable_keys_there_cost_few_reads() {
     (KEYS..KEYS + 200).for_each(|nth| put(&rig, nth, b"1", Expire::At(UnixMs(2 * NOW.0))));
     let reads = reads_during(&rig, || assert!(!choose(EvictionPolicy::VolatileLru).is_empty()));
     assert!(reads < 20, "{reads} reads");
+}
+
+#[test]
+fn defragmentation_moves_the_index_and_keeps_its_pages() {
+    let rig = filled(&SimDisk::default(), |_| Expire::Clear);
+    move_all_keys(&rig);
+    let (mut pass, before) = (DefragPass::default(), (rig.state(), rig.store.page_stats().0));
+    let steps = std::iter::from_fn(|| pass.step(&rig.store, &mut MoveEverything));
+    assert!(steps.map(|counts| counts.hits).sum::<u64>() > 500);
+    assert!((rig.state(), rig.store.page_stats().0) == before);
 }
 
 #[test]

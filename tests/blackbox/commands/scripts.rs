@@ -455,7 +455,8 @@ fn script_that_has_written_is_stopped_only_by_shutdown() {
 
 #[test]
 fn scripts_write_nothing_while_memory_is_full() {
-    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 1mb"));
+    // With more memory, keys would move to disk.
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 250kb"));
     let mut client = cluster.client(1);
     let library = "#!lua name=lib\nredis.register_function('put', function(keys) return redis.call('set', keys[1], 1) end)";
     assert_eq!(client.call(&["FUNCTION", "LOAD", library]).unwrap(), Value::bulk("lib"));
@@ -466,7 +467,7 @@ fn scripts_write_nothing_while_memory_is_full() {
     let mut batches = (0..100_000).step_by(1_000);
     let filled =
         batches.any(|from| client.pipeline(fill(from)).expect("answers").iter().any(is_full));
-    assert!(filled, "100,000 keys in a megabyte");
+    assert!(filled, "100,000 keys in 250 KiB");
     let put = ["EVAL", "return redis.call('set', KEYS[1], 1)", "1", "new"];
     assert!(is_full(&client.call(&put).expect("an answer")));
     assert!(is_full(&client.run("FCALL put 1 new").expect("an answer")));

@@ -4,13 +4,13 @@
 /// The filter of one run. One without bits may contain any hash.
 #[derive(Debug)]
 pub(super) struct BloomFilter {
-    words: Box<[u64]>,
+    pub(super) words: Vec<u64>,
     probes: u8,
 }
 
 impl BloomFilter {
     pub(super) fn new(hashes: impl ExactSizeIterator<Item = u64>, bits_per_key: usize) -> Self {
-        let words = vec![0; (hashes.len() * bits_per_key).div_ceil(64)].into();
+        let words = vec![0; (hashes.len() * bits_per_key).div_ceil(64)];
         let mut filter = BloomFilter { words, probes: bits_per_key.div_ceil(2).min(6) as u8 };
         for hash in hashes {
             let (index, mask) = filter.bits_of(hash);

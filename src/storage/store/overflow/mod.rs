@@ -35,6 +35,8 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
+use kvorum_base::relocation::RelocationStep;
+
 use super::block::{Block, tag_of};
 use super::page_file::{PageFile, stop_for_lost_page};
 use super::resize;
@@ -237,6 +239,22 @@ impl Overflow {
             let _ = self.visit_rows(0..=last, &mut add);
         }
         blocks
+    }
+
+    /// Relocates the index from the range `first` on. Returns the range at which to continue.
+    pub(super) fn defragment(
+        &mut self,
+        first: usize,
+        step: &mut RelocationStep<'_>,
+    ) -> Option<usize> {
+        for (index, range) in self.ranges.iter_mut().enumerate().skip(first) {
+            if step.is_exhausted() {
+                return Some(index);
+            }
+            range.runs.iter_mut().flatten().for_each(|run| run.defragment(&self.file, step));
+        }
+        step.relocate_vec(&mut self.ranges);
+        None
     }
 
     pub(super) fn clear_caches(&mut self) {

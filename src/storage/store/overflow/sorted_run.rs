@@ -12,6 +12,7 @@ use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use kvorum_base::relocation::RelocationStep;
 use kvorum_base::threshold::Threshold;
 
 use super::OverflowSize;
@@ -83,7 +84,7 @@ impl LogDependence {
 #[derive(Debug)]
 pub(crate) struct SortedRun {
     extent: Arc<Extent>,
-    fences: Box<[PageFence]>,
+    fences: Vec<PageFence>,
     pub(super) filter: BloomFilter,
     pub(crate) dependence: LogDependence,
     /// The least expiry of its fences.
@@ -131,12 +132,13 @@ impl SortedRun {
             let (prefix, end) = (prefix_of(first.hash), out.len() as u32);
             fences.push(PageFence { live, prefix, end, expiry_s });
         }
+        fences.shrink_to_fit();
         Ok(SortedRun {
             extent: Arc::new(Extent::write(file, serial, out)?),
             filter: BloomFilter::new(rows.iter().map(|row| row.hash), filter_bits),
             dependence,
             expiry_s: fences.iter().map(|fence| fence.expiry_s).min().unwrap_or(NEVER),
-            fences: fences.into(),
+            fences,
             keys: rows.len() as u32,
             stubs,
             bytes: bytes as u32,
@@ -151,6 +153,13 @@ impl SortedRun {
             fences: size_of_val(&*self.fences) + 2 * size_of::<Extent>(),
             filters: self.filter.size(),
         }
+    }
+
+    /// Its small allocations outlive the blocks around them, and each could keep a page in use.
+    pub(super) fn defragment(&mut self, file: &Arc<PageFile>, step: &mut RelocationStep<'_>) {
+        step.relocate_arc(&mut self.extent, || Extent::empty(file));
+        step.relocate_vec(&mut self.fences);
+        step.relocate_vec(&mut self.filter.words);
     }
 
     /// The bytes of its removed rows.
