@@ -99,7 +99,8 @@ def beside_kvrocks(options: Options) -> Rows:
             yield row("SET of a new key, CPU µs", cpu_us(SET, range(keys)))
             yield row("bytes written per key", written_bytes(servers) / keys)
             yield row("bytes of disk per key", used_disk_bytes(servers) / keys)
-            yield row("GET of a cold key, CPU µs", cpu_us(GET, draw.sample(range(keys // 2), reads)))
+            cold = draw.sample(range(keys // 2), reads)
+            yield row("GET of a cold key, CPU µs", cpu_us(GET, cold))
             zipf = [int(keys ** draw.random()) - 1 for _ in range(reads)]
             yield row("GET by Zipf's law, CPU µs", cpu_us(GET, zipf))
             yield row("peak resident, MiB", servers.resident_bytes(peak=True) / MIB)
