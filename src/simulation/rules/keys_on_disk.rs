@@ -56,7 +56,7 @@ fn wiped_node_gets_all_keys_within_its_memory() {
 #[test]
 fn shards_move_keys_out_although_each_has_little_memory() {
     simulate(|| {
-        let args = format!("--level linear --layout spread --vnodes 16 {LIMIT}");
+        let args = format!("--level linear --vnodes 16 {LIMIT}");
         let cluster = &Cluster::with(Options::new(3, 3, 2, 2).args(&args));
         run(cluster, 1, "DBSIZE");
         fill(cluster, "");
