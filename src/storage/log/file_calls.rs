@@ -12,11 +12,21 @@ pub(super) fn read_if_cached(
     offset: u64,
     buffer: &mut [u8],
 ) -> io::Result<Option<usize>> {
-    use rustix::io::{Errno, ReadWriteFlags, preadv2};
+    use rustix::fs::{FsWord, fstatfs};
+    use rustix::io::{Errno, ReadWriteFlags, preadv, preadv2};
+
+    const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
     let wanted = buffer.len();
     let slices = &mut [io::IoSliceMut::new(buffer)];
-    match preadv2(file, slices, offset, ReadWriteFlags::NOWAIT) {
+    let read = match preadv2(file, slices, offset, ReadWriteFlags::NOWAIT) {
+        // A tmpfs rejects the flag, although all of it is in memory.
+        Err(Errno::OPNOTSUPP) if fstatfs(file)?.f_type == TMPFS_MAGIC => {
+            preadv(file, slices, offset)
+        }
+        read => read,
+    };
+    match read {
         // A short read means that the file ends or that the rest is not cached. `read_at` can tell
         // which.
         Ok(count) => Ok((count == wanted).then_some(count)),
@@ -62,4 +72,20 @@ pub(super) fn discard(file: &File, bytes: Range<u64>) -> io::Result<()> {
 #[cfg(not(all(target_os = "linux", not(feature = "portable"))))]
 pub(super) fn discard(_: &File, _: Range<u64>) -> io::Result<()> {
     Ok(())
+}
+
+#[cfg(test)]
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn file_on_a_tmpfs_counts_as_cached() {
+        let (mut file, mut buffer) = (tempfile::tempfile_in("/dev/shm").unwrap(), [0; 3]);
+        file.write_all(b"value").unwrap();
+        assert_eq!(read_if_cached(&file, 1, &mut buffer).unwrap(), Some(3));
+        assert_eq!(&buffer, b"alu");
+    }
 }
