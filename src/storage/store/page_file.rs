@@ -200,14 +200,19 @@ impl PageFile {
     }
 
     fn try_read(&self, page: PageId) -> io::Result<Vec<u8>> {
-        let read = |mode| self.read_bytes(page.offset, page.len as usize, mode);
-        let bytes =
-            read(ReadMode::CachedOnly).or_else(|_| block_in_place(|| read(ReadMode::Blocking)))?;
+        let bytes = wait_if_uncached(|mode| self.read_bytes(page.offset, page.len as usize, mode))?;
         match crc32fast::hash(&bytes) == page.checksum {
             true => Ok(bytes),
             false => Err(io::Error::new(io::ErrorKind::InvalidData, "wrong checksum")),
         }
     }
+}
+
+/// While it waits for the disk, another thread takes over the tasks of this one.
+pub(super) fn wait_if_uncached(
+    read: impl Fn(ReadMode) -> io::Result<Vec<u8>>,
+) -> io::Result<Vec<u8>> {
+    read(ReadMode::CachedOnly).or_else(|_| block_in_place(|| read(ReadMode::Blocking)))
 }
 
 /// Work may be half done when it needs a page, so a lost one ends the process, like a lost page of

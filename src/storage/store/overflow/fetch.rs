@@ -18,7 +18,7 @@ use super::hash_ranges_of;
 use super::sorted_run::ExtentReader;
 use crate::store::Store;
 use crate::store::cold_read::ReadMode;
-use crate::store::page_file::Extent;
+use crate::store::page_file::{Extent, wait_if_uncached};
 use crate::store::table::TableRef;
 use crate::store::vnode_read::VnodeRead;
 
@@ -30,13 +30,12 @@ pub(in crate::store) fn read_cached(
     extent.read(bytes, ReadMode::CachedOnly)
 }
 
-/// While it waits, another thread takes over the tasks of this one.
+/// Waits for the disk if it has to.
 pub(in crate::store) fn read_blocking(
     extent: &Arc<Extent>,
     bytes: Range<u32>,
 ) -> io::Result<Vec<u8>> {
-    read_cached(extent, bytes.clone())
-        .or_else(|_| block_in_place(|| extent.read(bytes, ReadMode::Blocking)))
+    wait_if_uncached(|mode| extent.read(bytes.clone(), mode))
 }
 
 /// Repeats `locked` until it has all pages that it needs, and waits for them in between. It must
