@@ -36,10 +36,10 @@ const RECORD_SIZE_MAX: usize = 16 << 10;
 /// After waiting so long for a wave, a thread hands its other tasks to another.
 const INLINE_WAIT_MAX: Duration = Duration::from_millis(1);
 
-/// Fewer writes are merged before another thread has started.
-const WRITES_MIN: Threshold = Threshold { product: 128, tests: 4 };
+/// Fewer records are merged before another thread has started. A transaction has one for each key.
+const RECORDS_MIN: Threshold = Threshold { product: 128, tests: 4 };
 
-/// A thread must get so many writes of an average wave to be worth waking.
+/// A thread must get so many records of an average wave to be worth waking.
 const SHARE_MIN: Threshold = Threshold { product: 8, tests: 1 };
 
 /// Half of the threads are left for clients.
@@ -198,7 +198,12 @@ impl ReplicaReceiver {
 
     /// The plan and the threads that it can use, if those are several.
     fn plan_merges(&self, writes: &[(Message<'_>, u64)]) -> Option<(Arc<MergePlan>, usize)> {
-        if writes.len() < WRITES_MIN.get() {
+        let mut records = 0;
+        for (message, _) in writes {
+            let Message::Rep { record, .. } = message else { return None };
+            records += decode_txn(record).transpose().ok()?.map_or(1, |parts| parts.len());
+        }
+        if records < RECORDS_MIN.get() {
             return None;
         }
         let next_waves = vec![0; self.cluster.routes.vnodes().into()];
@@ -211,7 +216,7 @@ impl ReplicaReceiver {
                 vnodes.push(self.cluster.vnode_of(decode_key(part).ok()?));
             }
             (record.len() <= RECORD_SIZE_MAX).then(|| plan.add(*number, &vnodes, record))??;
-            threads = threads.min(writes.len() / plan.next_waves[vnode.index()] / SHARE_MIN.get());
+            threads = threads.min(records / plan.next_waves[vnode.index()] / SHARE_MIN.get());
             if threads < 2 {
                 return None;
             }
