@@ -29,10 +29,8 @@ use kvorum_value::view::KeyReader;
 use super::quorum::QuorumCoordinator;
 
 /// The least memory that the delete of one key takes until it is replicated.
-const DELETE_SIZE: u64 = 64;
+pub(super) const DELETE_SIZE: usize = 64;
 
-const TOO_MANY_DELETES: &str = "ERR the flush spares some keys, and the deletes of the others \
-    would exceed maxmemory: nothing was deleted, use SCAN and UNLINK";
 const NO_MARKERS: &str =
     "TRYAGAIN a flush of so many keys needs all members to be up and upgraded: nothing was deleted";
 
@@ -54,15 +52,15 @@ impl QuorumCoordinator {
         let has_markers = self.replication.all_support_flush_markers();
         // At level `quorum`, a replica that has missed a marker could serve what it covers.
         let is_strict = |vnode| self.cluster.strictest_at(vnode).is_strict();
-        let is_group = self.local.role.is_group();
-        let unmarked = vnodes.iter().copied().filter(|&vnode| {
-            is_group
-                || self.cluster.routes.replicas(vnode).len() > 1
-                    && (!has_markers || is_strict(vnode))
+        let unmarked = vnodes.iter().filter(|&&vnode| {
+            self.cluster.routes.replicas(vnode).len() > 1 && (!has_markers || is_strict(vnode))
         });
-        let needs_markers = exceeds_memory(&self.engine, unmarked, only, is_group);
-        if needs_markers && (is_group || !has_markers) {
-            return reply_error(out, if is_group { TOO_MANY_DELETES } else { NO_MARKERS });
+        let needs_markers = are_too_many_deletes(&self.engine, || {
+            let databases = unmarked.flat_map(|&vnode| self.engine.store.databases(vnode));
+            databases.filter(|&(it, _)| is_flushed(only, it)).map(|(_, keys)| keys.live).sum()
+        });
+        if needs_markers && !has_markers {
+            return reply_error(out, NO_MARKERS);
         }
         let uses_marker = |vnode| has_markers && (needs_markers || !is_strict(vnode));
         let plans = all.as_slice().iter().map(|&vnode| {
@@ -131,29 +129,11 @@ impl QuorumCoordinator {
     }
 }
 
-/// Whether a flush would delete more keys of `vnodes` one by one than memory holds. A group does
-/// that only in vnodes in which other keys stay.
-fn exceeds_memory(
-    engine: &Engine,
-    vnodes: impl Iterator<Item = VnodeId>,
-    only: Option<Database>,
-    is_group: bool,
-) -> bool {
-    let deletes = |vnode| {
-        let databases = engine.store.databases(vnode).into_iter();
-        let flushed =
-            databases.filter(|&(it, _)| only.map_or(it != Database::INTERNAL, |only| only == it));
-        let count: usize = flushed.map(|(_, keys)| keys.live).sum();
-        if is_group && count == engine.store.counts(vnode).live { 0 } else { count as u64 }
-    };
-    are_too_many_deletes(engine, || vnodes.map(deletes).sum())
-}
-
 /// Whether so many deletes at once would not fit in memory, because their keys do not.
-pub(super) fn are_too_many_deletes(engine: &Engine, count: impl FnOnce() -> u64) -> bool {
+pub(super) fn are_too_many_deletes(engine: &Engine, count: impl FnOnce() -> usize) -> bool {
     has_keys_on_disk(&engine.store)
         && engine.has_memory_limit()
-        && count() * DELETE_SIZE > engine.data_limits().memory
+        && (count() * DELETE_SIZE) as u64 > engine.data_limits().memory
 }
 
 /// FLUSHALL and FLUSHDB take SYNC or ASYNC, and nothing else.
@@ -163,12 +143,9 @@ pub(super) fn has_valid_flush_args(args: &[&[u8]]) -> bool {
     args.len() <= 2 && args[1..].iter().all(is_mode)
 }
 
-/// Whether a flush of the database `only`, or of all, deletes `key`. Functions stay, as in Redis.
-pub(super) fn is_flushed(only: Option<Database>, key: &[u8]) -> bool {
-    match only {
-        Some(only) => only == Database::of(key),
-        None => Database::of(key) != Database::INTERNAL,
-    }
+/// Whether a flush of the database `only`, or of all, empties `database`. Functions stay, as in Redis.
+pub(super) fn is_flushed(only: Option<Database>, database: Database) -> bool {
+    only.map_or(database != Database::INTERNAL, |only| only == database)
 }
 
 /// Whether the flush deletes every key of this vnode, and no other replica could resurrect one.
@@ -202,7 +179,7 @@ fn flush_vnode(
             records.end_record();
         }
     } else {
-        delete_each_key(keys, &|key| is_flushed(only, key), &mut |keys, key| {
+        delete_each_key(keys, &|key| is_flushed(only, Database::of(key)), &mut |keys, key| {
             if keys.needs_load(key, &Mutation::Delete)
                 && let Err(why) = keys.load_locked(key)
             {

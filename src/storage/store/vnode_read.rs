@@ -339,10 +339,12 @@ impl<'a> VnodeRead<'a> {
         }
     }
 
-    /// Every key with a value, including expired ones.
-    pub fn live_keys(&self) -> Vec<Vec<u8>> {
+    /// Every `wanted` key with a value, including expired ones.
+    pub fn live_keys(&self, wanted: &dyn Fn(&[u8]) -> bool) -> Vec<Vec<u8>> {
         let mut keys = Vec::new();
-        let live_key = |block: &Block| is_alive(&block.encoding()).then(|| block.key().to_vec());
+        let live_key = |block: &Block| {
+            (wanted(block.key()) && is_alive(&block.encoding())).then(|| block.key().to_vec())
+        };
         self.table.visit_blocks(|_| true, |block| keys.extend(live_key(block)));
         keys
     }

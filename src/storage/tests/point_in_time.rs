@@ -44,7 +44,8 @@ fn change(store: &Store, rng: &mut Rng) {
 }
 
 fn states(store: &Store) -> States {
-    let keys = VNODES.map(|vnode| (vnode, store.read(vnode, NOW, |keys| keys.live_keys())));
+    let keys =
+        VNODES.map(|vnode| (vnode, store.read(vnode, NOW, |keys| keys.live_keys(&|_| true))));
     let state_of = |vnode, key: Vec<u8>| {
         load(store, vnode, &key);
         (key.clone(), store.read(vnode, NOW, |keys| keys.entry(&key)).unwrap())

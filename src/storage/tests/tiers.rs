@@ -285,7 +285,7 @@ fn check_same(ours: &Store, model: &Store, now: u64) {
             });
             assert!(keys.missing().is_empty(), "a scan reads no value");
             scanned.sort_by(|a, b| a.0.cmp(&b.0));
-            (scanned, sorted(keys.live_keys()), keys.key_count())
+            (scanned, sorted(keys.live_keys(&|_| true)), keys.key_count())
         })
     };
     assert_eq!(lists(ours), lists(model));

@@ -13,12 +13,9 @@ use kvorum_value::mutation::Mutation;
 
 use super::{SIZE_MAX, TxnExecutor};
 use crate::request::flush::{
-    are_too_many_deletes, can_clear_vnode, has_valid_flush_args, is_flushed,
+    DELETE_SIZE, are_too_many_deletes, can_clear_vnode, has_valid_flush_args, is_flushed,
 };
 use crate::request::scan;
-
-/// Approximate WAL bytes of a delete, excluding the key name.
-const TOMBSTONE_SIZE: usize = 64;
 
 impl TxnExecutor<'_, '_> {
     /// Runs such a command. Its last argument is the number of the selected database.
@@ -95,12 +92,13 @@ impl TxnExecutor<'_, '_> {
                 listed.push(vnode);
             }
         }
-        if are_too_many_deletes(&self.executor.engine, || count as u64) {
+        if are_too_many_deletes(&self.executor.engine, || count) {
             return out.error(TOO_MUCH);
         }
-        let live = listed.into_iter().filter_map(|it| Some(self.txn.read_vnode(it)?.live_keys()));
-        let keys: Vec<_> = live.flatten().filter(|key| is_flushed(only, key)).collect();
-        let size: usize = keys.iter().map(|key| key.len() + TOMBSTONE_SIZE).sum();
+        let wanted = |key: &[u8]| is_flushed(only, Database::of(key));
+        let locked = listed.into_iter().filter_map(|vnode| self.txn.read_vnode(vnode));
+        let keys: Vec<_> = locked.flat_map(|keys| keys.live_keys(&wanted)).collect();
+        let size: usize = keys.iter().map(|key| key.len() + DELETE_SIZE).sum();
         if self.txn.size() + size > SIZE_MAX {
             return out.error(TOO_MUCH);
         }
