@@ -925,9 +925,15 @@ impl<'a> BlockImage<'a> {
         }
     }
 
-    /// The length of its body, if that is only in the log.
-    pub(super) fn cold_len(self) -> Option<usize> {
-        (self.layout.slot & COLD != 0).then_some(self.layout.body_len)
+    /// Whether its body is only in the log.
+    pub(super) fn is_cold(self) -> bool {
+        self.layout.slot & COLD != 0
+    }
+
+    /// A lower bound on the payload of its State frame. That has a string's bytes as they are, but
+    /// may encode an entry in fewer than the block counts.
+    pub(super) fn payload_len_min(self) -> usize {
+        if self.layout.flags & ENTRY == 0 { self.layout.body_len } else { 0 }
     }
 
     pub(super) fn to_block(self, hash: u64) -> Block {

@@ -710,6 +710,20 @@ fn play(steps: &[Step], is_only_replica: bool) {
     assert_eq!(harness.ours.hlc(VNODE), harness.model.hlc(VNODE));
 }
 
+/// A loaded collection can have other leaves, and so another size, than its State frame.
+#[test]
+fn frame_that_is_shorter_than_its_stub_stays_live_when_the_key_moves_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut harness = TierHarness::new(open(&dir), false);
+    harness.write(1, &Write::Edit { kind: ValueKind::Hash, from: 0, count: 200, removes: false });
+    let mut state = frames(harness.log()).pop().unwrap();
+    harness.spill(true);
+    harness.run_step(&Step::MoveOut, &[]);
+    assert_eq!((harness.ours.overflow.keys(), state.kind), (1, FrameKind::State));
+    state.payload.truncate(state.payload.len() * 98 / 100);
+    assert!(harness.ours.write(VNODE, UnixMs(0), |keys| keys.is_live(&state.of_key().unwrap())));
+}
+
 /// Checks that replaying any prefix of the frames gives the state at that point.
 fn check_prefixes(
     harness: &TierHarness,

@@ -134,9 +134,8 @@ pub(crate) fn relog_range(
     segments: &RangeInclusive<u32>,
 ) -> io::Result<(usize, Option<u64>)> {
     let is_old = |run: &SortedRun| run.dependence.whole <= *segments.start();
-    let takes = |row: OverflowRow<'_>| {
-        row.image().cold_len().is_none() && row.image().segment() <= *segments.end()
-    };
+    let takes =
+        |row: OverflowRow<'_>| !row.image().is_cold() && row.image().segment() <= *segments.end();
     read_off_lock(|read| {
         store.write(vnode, UnixMs(0), |keys| {
             let Some(overflow) = keys.table.overflow_mut() else { return Ok((0, None)) };

@@ -56,7 +56,7 @@ pub(super) struct RowIndex {
 pub(crate) struct LogDependence {
     /// The oldest segment of the keys that have their values with them.
     pub(crate) whole: u32,
-    /// That of the stubs, and the length of their shortest value.
+    /// That of the stubs, and the least length of their payloads.
     stubs: u32,
     stub_len: u32,
 }
@@ -65,12 +65,11 @@ impl LogDependence {
     const NONE: Self = LogDependence { whole: u32::MAX, stubs: u32::MAX, stub_len: u32::MAX };
 
     fn add(&mut self, block: BlockImage<'_>) {
-        match block.cold_len() {
-            None => self.whole = self.whole.min(block.segment()),
-            Some(len) => {
-                self.stubs = self.stubs.min(block.segment());
-                self.stub_len = self.stub_len.min(len as u32);
-            }
+        if block.is_cold() {
+            self.stubs = self.stubs.min(block.segment());
+            self.stub_len = self.stub_len.min(block.payload_len_min() as u32);
+        } else {
+            self.whole = self.whole.min(block.segment());
         }
     }
 
@@ -121,7 +120,7 @@ impl SortedRun {
             for row in rest.by_ref().take(PAGE_ROWS_MAX.get()) {
                 let image = row.image();
                 dependence.add(image);
-                stubs += u32::from(image.cold_len().is_some());
+                stubs += u32::from(image.is_cold());
                 (live, expiry_s) = (live << 1 | 1, expiry_s.min(row.expiry_s()));
                 out.extend_from_slice(row.bytes);
                 if out.len() - start >= PAGE_SIZE {
@@ -248,7 +247,7 @@ impl SortedRun {
         }
         for (index, row) in self.rows(read).collect::<Vec<_>>() {
             if takes(row) {
-                self.remove(index, row.bytes.len(), row.image().cold_len().is_some());
+                self.remove(index, row.bytes.len(), row.image().is_cold());
             } else {
                 let fence = &mut self.fences[usize::from(index.page)];
                 fence.expiry_s = fence.expiry_s.min(row.expiry_s());
