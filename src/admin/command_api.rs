@@ -35,6 +35,7 @@ use super::response::{HttpResponse, with_body, with_line};
 const ALLOWED: &[&[&str]] = &[
     &["GETRANGE"],
     &["HLEN"],
+    &["JSON.DEBUG", "MEMORY"],
     &["KV.DIAGNOSE"],
     &["KV.DIVERGENCE"],
     &["KV.EXPLAIN"],

@@ -19,6 +19,7 @@ pub mod acl;
 pub mod args;
 mod geo;
 pub mod hash;
+pub mod json;
 pub mod key;
 pub mod kv;
 pub mod list;

@@ -24,6 +24,7 @@ use super::cluster::Cluster;
 use super::cluster::capabilities::Capability;
 use super::cluster::handshake::HandshakeInfo;
 use super::common::clock;
+use super::document_gate;
 use super::engine::Engine;
 use super::engine::data_loss::DataLoss;
 use super::linear::LinearService;
@@ -74,6 +75,7 @@ impl DirectoryCheck {
         peer: MemberIndex,
         handshake: &HandshakeInfo,
     ) -> io::Result<()> {
+        document_gate::on_handshake(&self.engine.node_state, handshake.capabilities)?;
         if let Some(remembered) = handshake.incarnations.get(self.cluster.id()) {
             self.check_incarnation(remembered)?;
         }
@@ -210,6 +212,11 @@ impl DirectoryCheck {
     fn review(&self) {
         let state = &self.engine.node_state;
         self.history.persist(state);
+        if document_gate::is_due(state, &self.replication)
+            && let Err(why) = state.allow_documents()
+        {
+            debug!(%why, "cannot persist the members' capabilities; JSON writes wait for that");
+        }
         let uses_receipts = self.replication.member_without(Capability::Receipts).is_none();
         if uses_receipts != state.uses_receipts()
             && let Err(why) = state.record_receipts(uses_receipts)
@@ -232,6 +239,7 @@ impl DirectoryCheck {
     /// Whether only a handshake can give a review something to do.
     fn is_settled(&self) -> bool {
         self.history.is_persisted()
+            && !document_gate::is_due(&self.engine.node_state, &self.replication)
             && self.engine.node_state.lineage().is_intact()
             && self.engine.actor() == self.checked_actor()
     }

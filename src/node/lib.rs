@@ -37,6 +37,7 @@ pub mod common;
 mod data_limits;
 mod directory_check;
 pub mod disk_watchdog;
+mod document_gate;
 pub mod engine;
 mod gossip;
 mod gossip_hello;

@@ -7,7 +7,7 @@ use std::io::{self, BufRead};
 use super::input::RdbInput;
 use super::packed::{PackedItems, Packing};
 use super::value::{HashField, ValuePart};
-use super::{Dialect, stream, type_byte as t};
+use super::{Dialect, document, stream, type_byte as t};
 
 /// Receives the parts of a value. Its error ends the reading.
 pub type PartSink<'s> = &'s mut dyn FnMut(ValuePart) -> io::Result<()>;
@@ -20,7 +20,7 @@ pub(super) type HashTemplates = BTreeMap<u64, Vec<Vec<u8>>>;
 pub enum ValueOutcome {
     /// All its parts were; an empty collection has none.
     Read,
-    /// It was skipped, because Kvorum has no such type. The text names the type.
+    /// It was skipped, because Kvorum cannot hold it. The text says what it is.
     Unsupported(String),
 }
 
@@ -49,7 +49,15 @@ pub(super) fn read_value<R: BufRead>(
         t::HASH => {
             read_plain(input, sink, |input| Ok(field(input.string()?, input.string()?, None)))?;
         }
-        t::MODULE => return skip_module_data(input).map(ValueOutcome::Unsupported),
+        t::MODULE => {
+            let id = input.length()?;
+            return match document::encoding_of(id) {
+                Some(encoding) => document::read(input, encoding, sink),
+                None => {
+                    skip_module_fields(input).map(|()| ValueOutcome::Unsupported(module_type(id)))
+                }
+            };
+        }
         t::LIST_ZIPLIST => read_packed(input, Packing::Ziplist, sink, packed_list_item)?,
         t::LIST_ZIPLIST_NODES => {
             for _ in 0..input.length()? {
@@ -232,12 +240,15 @@ fn read_template_hash<R: BufRead>(
 
 /// Skips a module's id and data, and describes them.
 pub(super) fn skip_module_data<R: BufRead>(input: &mut RdbInput<R>) -> io::Result<String> {
+    let id = input.length()?;
+    skip_module_fields(input).map(|()| module_type(id))
+}
+
+fn module_type(id: u64) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // Nine letters of 6 bits, then a version of 10 bits.
-    let id = input.length()?;
     let letter = |nth: u32| char::from(LETTERS[(id >> (58 - 6 * nth)) as usize & 63]);
-    skip_module_fields(input)?;
-    Ok(format!("module type {}", (0..9).map(letter).collect::<String>()))
+    format!("module type {}", (0..9).map(letter).collect::<String>())
 }
 
 /// Skips what a module has saved: each number or string is preceded by its kind.

@@ -1,7 +1,7 @@
 //! Writes values in the oldest encoding that holds them, without compression.
 
 use super::value::{HashField, RdbValue};
-use super::{Dialect, VALKEY_VERSION, stream, type_byte as t};
+use super::{Dialect, VALKEY_VERSION, document, stream, type_byte as t};
 
 /// The latest deadline of a hash field that every Redis from 7.4 loads, in the year 4199.
 const REDIS_FIELD_DEADLINE_MAX: u64 = (1 << 46) - 1;
@@ -37,6 +37,7 @@ pub(super) fn type_and_version(value: &RdbValue<'_>, dialect: Dialect) -> (u8, u
         RdbValue::List(_) => (t::LIST, 6),
         RdbValue::Set(_) => (t::SET, 6),
         RdbValue::Zset(_) => (t::ZSET, 8),
+        RdbValue::Document(_) => (t::MODULE, 8),
         RdbValue::Hash(fields) => match (earliest_deadline(fields), dialect) {
             (None, _) => (t::HASH, 6),
             (Some(_), Dialect::Redis) => (t::HASH_EXPIRY, 12),
@@ -79,6 +80,7 @@ pub fn has_listpack_edge_size(value: &RdbValue<'_>) -> bool {
 pub(super) fn put_value(out: &mut Vec<u8>, value: &RdbValue<'_>, dialect: Dialect) {
     match value {
         RdbValue::String(string) => put_string(out, string),
+        RdbValue::Document(text) => document::write(out, text),
         RdbValue::List(elements) | RdbValue::Set(elements) => {
             put_length(out, elements.len() as u64);
             elements.iter().for_each(|element| put_string(out, element));

@@ -14,6 +14,7 @@
 #![allow(missing_docs, reason = "the root package does not re-export this crate")]
 
 pub mod decode;
+mod document;
 pub mod encode;
 pub mod file;
 pub mod input;

@@ -115,7 +115,7 @@ const OLD_ENCODINGS: &[(&[u8], &str)] = &[
 fn words(value: &RdbValue<'_>) -> String {
     let word = |bytes: &[u8]| bytes.escape_ascii().to_string();
     let words: Vec<String> = match value {
-        RdbValue::String(string) => vec![word(string)],
+        RdbValue::String(string) | RdbValue::Document(string) => vec![word(string)],
         RdbValue::List(all) | RdbValue::Set(all) => all.iter().map(|one| word(one)).collect(),
         RdbValue::Zset(all) => {
             all.iter().flat_map(|(member, score)| [word(member), score.to_string()]).collect()

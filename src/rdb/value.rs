@@ -74,6 +74,8 @@ pub struct RdbDelivery {
 pub enum ValuePart {
     /// A whole string.
     String(Vec<u8>),
+    /// A whole JSON document, as compact text.
+    Document(Vec<u8>),
     ListItem(Vec<u8>),
     SetMember(Vec<u8>),
     /// A member of a sorted set. Its score is not NaN.
@@ -97,6 +99,7 @@ impl ValuePart {
         ELEMENT_OVERHEAD
             + match self {
                 ValuePart::String(bytes)
+                | ValuePart::Document(bytes)
                 | ValuePart::ListItem(bytes)
                 | ValuePart::SetMember(bytes)
                 | ValuePart::Scored(bytes, _) => bytes.len(),
@@ -113,6 +116,7 @@ impl ValuePart {
 #[derive(Clone, PartialEq, Debug)]
 pub enum RdbValue<'a> {
     String(Cow<'a, [u8]>),
+    Document(Cow<'a, [u8]>),
     List(Vec<Cow<'a, [u8]>>),
     Set(Vec<Cow<'a, [u8]>>),
     Zset(Vec<(Cow<'a, [u8]>, f64)>),
@@ -134,6 +138,7 @@ impl RdbValue<'_> {
             (value, part) => {
                 *value = Some(match part {
                     Part::String(string) => Value::String(string.into()),
+                    Part::Document(text) => Value::Document(text.into()),
                     Part::ListItem(one) => Value::List(vec![one.into()]),
                     Part::SetMember(one) => Value::Set(vec![one.into()]),
                     Part::Scored(one, score) => Value::Zset(vec![(one.into(), score)]),
@@ -149,6 +154,7 @@ impl RdbValue<'_> {
     pub fn type_name(&self) -> &'static str {
         match self {
             RdbValue::String(_) => "string",
+            RdbValue::Document(_) => "ReJSON-RL",
             RdbValue::List(_) => "list",
             RdbValue::Set(_) => "set",
             RdbValue::Zset(_) => "zset",

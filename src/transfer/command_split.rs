@@ -9,6 +9,8 @@
 //!                   scope of a:  UNLINK a
 //! ```
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use kvorum_command::spec::parse::is_keyword;
@@ -84,6 +86,17 @@ pub(super) fn split_command(
     Some(match (spec.name, spec.run) {
         (name, ExecKind::PerKey { stride, .. }) => per_key(name, stride),
         ("msetnx", _) => per_key("mset", 2),
+        ("json.mset", _) => {
+            // The writes to one key stay together, since one may remove the place of the next.
+            let mut parts = BTreeMap::new();
+            for write in args[1..].chunks(3) {
+                parts
+                    .entry(&write[0])
+                    .and_modify(|part: &mut CommandPart| part.args.extend_from_slice(write))
+                    .or_insert_with(|| part("json.mset", &write[0], &write[1..]));
+            }
+            parts.into_values().collect()
+        }
         ("msetex", _) => {
             let mut options = args.get(last + 2..)?.to_vec();
             options.retain(|word| !is_keyword(word, "NX") && !is_keyword(word, "XX"));

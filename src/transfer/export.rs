@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use kvorum_rdb::Dialect;
 use kvorum_rdb::encode::{clamp_field_deadlines, drop_active_times, has_listpack_edge_size};
 use kvorum_rdb::file::{KeyHeader, RdbWriter};
+use kvorum_rdb::value::RdbValue;
 
 use super::backup::marker::is_restore_marker;
 use super::connection::Requester;
@@ -52,6 +53,10 @@ pub fn export(
                 if has_listpack_edge_size(&value) {
                     let what = "a string has a length that Redis 7.0 misreads; use Redis 8.8";
                     report.remark(format!("warning: {}: {what} or Valkey 9", describe()));
+                }
+                if matches!(value, RdbValue::Document(_)) {
+                    report
+                        .remark("warning: the file has JSON documents, so it needs a JSON module");
                 }
                 clamp_field_deadlines(&mut value);
                 if dialect == Dialect::Redis {

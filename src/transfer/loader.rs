@@ -297,7 +297,7 @@ impl<'a> KeyLoader<'a> {
             self.writable_target().filter(|_| value.total_size <= COLLECTION_SIZE_MAX.get());
         let piece_size_max = match (&part, target) {
             (ValuePart::StreamEnd(_), _) => usize::MAX,
-            (ValuePart::String(_), _) => 0,
+            (ValuePart::String(_) | ValuePart::Document(_), _) => 0,
             (_, Some(target)) if value.parts.is_empty() => target.whole_size_max,
             (_, Some(target)) => target.whole_size_max.min(PIECE_SIZE),
             (_, None) => PIECE_SIZE,

@@ -12,6 +12,7 @@ use kvorum_command::key::dump::native_payload_as_rdb;
 use kvorum_rdb::file::KeyHeader;
 use kvorum_rdb::payload;
 use kvorum_rdb::value::{HashField, RdbValue, ValuePart};
+use kvorum_value::view::ValueKind;
 
 use super::key_write::{KeyWrite, STRING, SerialWriter, WriteMode, WriteOutcome, payload_of};
 use super::report::TransferReport;
@@ -27,6 +28,8 @@ const ATTEMPTS_MAX: usize = 4;
 /// A field that expires within this time may be gone before the last part is written.
 const SHORT_TTL_MS: u64 = 24 * 3_600_000;
 
+const DOCUMENT: &str = ValueKind::Json.name();
+
 enum PartBytes {
     Memory(Vec<u8>),
     File { offset: u64, size: usize },
@@ -38,7 +41,7 @@ struct StoredPart {
     bytes: PartBytes,
 }
 
-/// The parts of a key: any of one collection, and then any strings.
+/// The parts of a key: any of one collection, and then any strings and documents.
 #[derive(Default)]
 pub(super) struct SplitValue {
     parts: Vec<StoredPart>,
@@ -46,6 +49,7 @@ pub(super) struct SplitValue {
     file: Option<File>,
     elements: u64,
     strings: u64,
+    documents: u64,
 }
 
 /// How the writing of a [`SplitValue`] has ended.
@@ -72,7 +76,7 @@ impl SplitValue {
     }
 
     pub(super) fn has_siblings(&self) -> bool {
-        self.strings > 0
+        self.strings + self.documents > 0
     }
 
     /// The bytes of all parts.
@@ -82,13 +86,17 @@ impl SplitValue {
 
     pub(super) fn push(&mut self, part: RdbValue<'_>) {
         let type_name = part.type_name();
-        let count = if type_name == STRING { &mut self.strings } else { &mut self.elements };
+        let count = match type_name {
+            STRING => &mut self.strings,
+            DOCUMENT => &mut self.documents,
+            _ => &mut self.elements,
+        };
         let mode =
             if self.parts.is_empty() { WriteMode::Replace } else { WriteMode::Append(*count) };
         let soon = now_ms() + SHORT_TTL_MS;
         let lasts = |field: &&HashField<'_>| field.expire_at.is_none_or(|at| at > soon);
         *count += match &part {
-            RdbValue::String(_) => 1,
+            RdbValue::String(_) | RdbValue::Document(_) => 1,
             RdbValue::List(all) | RdbValue::Set(all) => all.len(),
             RdbValue::Zset(all) => all.len(),
             RdbValue::Hash(all) => all.iter().filter(lasts).count(),
@@ -123,13 +131,14 @@ impl SplitValue {
         }
     }
 
-    /// The value that clients see: the last string, or else the whole collection.
+    /// The value that clients see: the last string or document, or else the whole collection.
     pub(super) fn visible(&self) -> io::Result<RdbValue<'static>> {
         if let Some(last) = self.parts.last().filter(|last| last.type_name == STRING) {
             return Ok(RdbValue::String(self.load(last)?.into()));
         }
         let mut whole = None;
-        for part in &self.parts {
+        let first = self.parts.iter().rposition(|part| part.type_name == DOCUMENT).unwrap_or(0);
+        for part in &self.parts[first..] {
             let payload = self.load(part)?;
             if let Some(RdbValue::Stream(entries, metadata)) = native_payload_as_rdb(&payload) {
                 let parts = entries.into_iter().map(ValuePart::StreamEntry);
@@ -152,6 +161,7 @@ impl SplitValue {
         let Some(last) = self.parts.last() else { return Ok(false) };
         let command: &[u8] = match last.type_name {
             STRING => b"GET",
+            DOCUMENT => b"DUMP",
             "list" => b"LLEN",
             "set" => b"SCARD",
             "zset" => b"ZCARD",
@@ -208,7 +218,7 @@ impl SplitValue {
                             "KV.RESTOREPART cannot be run".into(),
                         ));
                     }
-                    WriteOutcome::Refused(why) if type_name == STRING => {
+                    WriteOutcome::Refused(why) if matches!(type_name, STRING | DOCUMENT) => {
                         return Ok(SplitOutcome::NeedsOneWrite(why));
                     }
                     WriteOutcome::Refused(why) => return Err(io::Error::other(why)),

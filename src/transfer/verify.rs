@@ -13,6 +13,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::string::hyperloglog_sketch::{HllRegisters, HllSketch, SketchEncoding};
+use kvorum_json::parse::parse_json;
+use kvorum_json::print::document_text;
 use kvorum_rdb::encode::clamp_field_deadlines;
 use kvorum_rdb::value::{RdbConsumer, RdbGroup, RdbValue};
 use kvorum_rdb::{Dialect, payload};
@@ -102,6 +104,16 @@ fn normalize(value: &mut RdbValue<'_>, now_ms: u64) {
                 let mut registers = HllRegisters::new();
                 registers.merge(&sketch);
                 *string = Cow::Owned(registers.encode(SketchEncoding::Dense));
+            }
+        }
+        // Servers differ in the order that removals leave.
+        RdbValue::Document(text) => {
+            let sorted = parse_json(text, None).and_then(|mut root| {
+                root.sort_members();
+                document_text(&root, text.len())
+            });
+            if let Ok(sorted) = sorted {
+                *text = sorted.into();
             }
         }
         RdbValue::List(_) => {}

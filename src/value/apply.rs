@@ -27,6 +27,7 @@ use kvorum_causality::context::CausalContext;
 
 use super::collection::cell::register_of;
 use super::collection::leaf::CellUpdate;
+use super::document::{add_document, documents_of};
 use super::entry::{Entry, KeyMeta};
 use super::expiry::ExpiredData;
 use super::fragment::{Fragment, RemovedElements};
@@ -65,6 +66,8 @@ pub enum ApplyError {
     TooManyInsertions,
     /// A member runs a release that cannot read streams.
     StreamsUnsupported,
+    /// A member may run a release that cannot read documents.
+    DocumentsUnsupported,
     /// The disk has no space for the write's record.
     NoSpace,
 }
@@ -89,6 +92,10 @@ impl std::fmt::Display for ApplyError {
             ),
             ApplyError::StreamsUnsupported => f.write_str(
                 "ERR streams need all nodes of the cluster to be upgraded, nothing was done",
+            ),
+            ApplyError::DocumentsUnsupported => f.write_str(
+                "ERR JSON documents need every member to have been seen with version 0.3.0 or \
+                 later, nothing was done",
             ),
             ApplyError::NoSpace => {
                 f.write_str("MISCONF Errors writing to the AOF file: No space left on device")
@@ -296,12 +303,13 @@ impl Entry {
         now: UnixMs,
         author: AuthorRole,
     ) -> Result<Delta, ApplyError> {
-        let ContextWrite { context, put } = seen;
+        let ContextWrite { context, put, is_document } = seen;
         if !self.collections.is_empty() && self.size() > WHOLE_COLLECTION_SIZE_MAX {
             return Err(ApplyError::RecordTooLarge);
         }
         if let Some((value, _)) = put {
-            self.check_sibling_limits(context, value.len())?;
+            let siblings = if *is_document { &documents_of(self) } else { &self.string };
+            Entry::check_sibling_limits(siblings, context, value.len())?;
         }
         let expire_at = put.as_ref().and_then(|(_, expire)| self.expire_after(*expire, now));
         let mut any_kept = false;
@@ -326,6 +334,7 @@ impl Entry {
         self.meta.retain(|meta| !context.contains(meta.dot));
         self.record_own_write(dot, author);
         match put {
+            Some((text, _)) if *is_document => add_document(self, text, expire_at, dot, author),
             Some((value, _)) => self.set_string(value, expire_at, dot),
             // Metadata without a value is meaningless.
             None if self.has_no_value() => self.meta.clear(),
@@ -334,10 +343,14 @@ impl Entry {
         Ok(Delta::FullState)
     }
 
-    /// Checks that a string of `len` bytes may be added next to the siblings that `seen` does not
+    /// Checks that a value of `len` bytes may be added next to the siblings that `seen` does not
     /// cover.
-    fn check_sibling_limits(&self, seen: &CausalContext, len: usize) -> Result<(), ApplyError> {
-        let kept = || self.string.siblings().iter().filter(|sibling| !sibling.is_seen_by(seen));
+    fn check_sibling_limits(
+        register: &Register,
+        seen: &CausalContext,
+        len: usize,
+    ) -> Result<(), ApplyError> {
+        let kept = || register.siblings().iter().filter(|sibling| !sibling.is_seen_by(seen));
         if kept().count() >= SIBLINGS_MAX {
             return Err(ApplyError::TooManySiblings);
         }

@@ -16,7 +16,7 @@
 //! head    0–1  0 removed · 1 uncompressed value · 2 one LZ4 block · 3 empty value
 //!         2    it expires
 //!         3    the name is encoded as a position
-//!         4–6  type: 1 list · 2 hash · 3 set · 4 sorted set · 5 stream
+//!         4–6  type: 1 list · 2 hash · 3 set · 4 sorted set · 5 stream · 6 document
 //!         7    all replaced writes are by the dot's actor
 //! ```
 //!

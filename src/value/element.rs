@@ -100,6 +100,7 @@ pub(super) const fn tag(kind: ValueKind) -> u8 {
         ValueKind::Set => 3,
         ValueKind::Zset => 4,
         ValueKind::Stream => 5,
+        ValueKind::Json => 6,
     }
 }
 
@@ -111,6 +112,7 @@ pub(super) const fn kind_of(tag: u8) -> Option<ValueKind> {
         3 => Some(ValueKind::Set),
         4 => Some(ValueKind::Zset),
         5 => Some(ValueKind::Stream),
+        6 => Some(ValueKind::Json),
         _ => None,
     }
 }

@@ -705,13 +705,15 @@ impl Entry {
     }
 
     /// Drops the losing set values of collection elements. This is a local mutation, run after a
-    /// merge. Strings keep their siblings until a write has seen them. Returns whether there may
-    /// have been losers.
+    /// merge. Strings and documents keep their siblings until a write has seen them. Returns
+    /// whether there may have been losers.
     pub fn prune_losers(&mut self) -> bool {
         let mut found = false;
         let is_single = |cell: &Cell<'_>| matches!(cell, Cell::Single { .. });
-        for collection in
-            self.collections.iter_mut().filter(|collection| !collection.all_cells(is_single))
+        for collection in self
+            .collections
+            .iter_mut()
+            .filter(|all| !all.kind().keeps_siblings() && !all.all_cells(is_single))
         {
             found = true;
             collection.update_all(|_, cell| prune_cell(cell));
@@ -723,7 +725,7 @@ impl Entry {
     /// merged.
     pub(super) fn prune_losers_among(&mut self, delta: &Entry) {
         for theirs in &delta.collections {
-            if self.has_kind(theirs.kind()) {
+            if self.has_kind(theirs.kind()) && !theirs.kind().keeps_siblings() {
                 let ours = self.collection_mut(theirs.kind());
                 theirs.for_each_cell(|name, _| {
                     ours.update(name, |current| current.map_or(CellUpdate::Keep, prune_cell));

@@ -8,6 +8,7 @@ mod compact_delta;
 pub mod compressed;
 pub mod context_token;
 pub mod digest;
+pub mod document;
 mod edit;
 pub mod editor;
 pub mod element;

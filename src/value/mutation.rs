@@ -273,7 +273,13 @@ impl<'a> Mutation<'a> {
             }
             None => {
                 let elements = fields.iter().map(Element::into_owned).collect();
-                Mutation::create(fields.kind(), expire_at, elements)
+                match Mutation::create(fields.kind(), expire_at, elements) {
+                    // See `writes_new_document`: half of a RENAME must not be refused.
+                    Mutation::Create(new) if new.kind == ValueKind::Json => {
+                        Mutation::Copy(Box::new(PrebuiltCollection::build(&new, HashSeed(0))))
+                    }
+                    other => other,
+                }
             }
         }
     }
@@ -305,6 +311,16 @@ impl<'a> Mutation<'a> {
         match self {
             Mutation::Edit(edits) => edits.kind == ValueKind::Stream,
             Mutation::Create(new_collection) => new_collection.kind == ValueKind::Stream,
+            _ => false,
+        }
+    }
+
+    /// Whether it writes a document that is not the copy of another.
+    pub fn writes_new_document(&self) -> bool {
+        match self {
+            Mutation::Edit(edits) => edits.kind == ValueKind::Json,
+            Mutation::Create(new_collection) => new_collection.kind == ValueKind::Json,
+            Mutation::WithContext(write) => write.is_document,
             _ => false,
         }
     }
@@ -363,4 +379,6 @@ pub struct ContextWrite<'a> {
     pub context: CausalContext,
     /// The new string and its TTL; `None` only removes.
     pub put: Option<(Cow<'a, [u8]>, Expire)>,
+    /// Whether that string is the text of a document.
+    pub is_document: bool,
 }

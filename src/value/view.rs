@@ -31,22 +31,31 @@ pub enum ValueKind {
     Zset,
     /// A stream.
     Stream,
+    /// A [JSON document](super::document).
+    Json,
 }
 
 impl ValueKind {
     /// All types, in the order of their encoding.
-    pub const ALL: [ValueKind; 6] = [
+    pub const ALL: [ValueKind; 7] = [
         ValueKind::String,
         ValueKind::List,
         ValueKind::Hash,
         ValueKind::Set,
         ValueKind::Zset,
         ValueKind::Stream,
+        ValueKind::Json,
     ];
 
     /// Whether elements are stored in the order of their names, not of a hash.
     pub(super) const fn is_ordered_by_name(self) -> bool {
         matches!(self, ValueKind::List | ValueKind::Stream)
+    }
+
+    /// Whether concurrent values stay until a write has seen them. Of other types' elements, a
+    /// replica keeps only the winner.
+    pub const fn keeps_siblings(self) -> bool {
+        matches!(self, ValueKind::String | ValueKind::Json)
     }
 
     /// The name that `TYPE` returns.
@@ -58,6 +67,7 @@ impl ValueKind {
             ValueKind::Set => "set",
             ValueKind::Zset => "zset",
             ValueKind::Stream => "stream",
+            ValueKind::Json => "ReJSON-RL",
         }
     }
 }

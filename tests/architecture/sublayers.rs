@@ -19,6 +19,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "set",
             "zset",
             "geo",
+            "json",
             "key",
             "kv",
             "txn",

@@ -120,6 +120,24 @@ test("a cluster of three", async (t) => {
     await shows(page, "#key-details", "does not exist");
   });
 
+  await t.test("shows documents indented, exact and as text", async () => {
+    const order = { note: `${MARKUP}, "[é]": \\`, items: [{ count: 2 }, []] };
+    await cluster.send(
+      1,
+      ["JSON.SET", "order:7", "$", JSON.stringify(order)],
+      ["KV.SET", "order:7", "[9007199254740993,1.0]", "JSON"],
+    );
+    await page.locator("#key-name").fill("order:7");
+    await page.keyboard.press("Enter");
+    await shows(page, "#key-details", "ReJSON-RL");
+    assert.deepEqual(await page.locator(".sibling pre").allTextContents(), [
+      JSON.stringify(order, null, 2),
+      "[\n  9007199254740993,\n  1.0\n]",
+    ]);
+    assert.equal(await page.locator("main script, main img").count(), 0);
+    await photograph(page, "document");
+  });
+
   await t.test("lists keys by prefix and by pattern, a page at a time", async () => {
     const keys = Array.from({ length: 70 }, (_, at) => `${MARKUP}${at}`);
     await cluster.send(1, ...keys.map((key) => ["SET", key, "one\ntwo", "EX", "7200"]));

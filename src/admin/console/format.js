@@ -83,3 +83,21 @@ export const toLines = (binary) => decode(binary, /(?![\n\t]|\r\n)[\p{Cc}\p{Cf}]
 /** @type {(text: string) => string} */
 export const fromText = (text) =>
   toBinary(text).replace(/\\x([\da-f]{2})/gi, (_, hex) => String.fromCharCode(parseInt(hex, 16)));
+
+/**
+ * Indents compact JSON. Parsing it would round large integers and reorder members.
+ * @type {(compact: string) => string}
+ */
+export function indentJson(compact) {
+  let depth = 0;
+  /** @type {(change: number) => string} */
+  const newline = (change) => {
+    depth += change;
+    return `\n${"  ".repeat(depth)}`;
+  };
+  return compact.replace(/"(?:[^"\\]|\\.)*"|\[\]|\{\}|[[\]{},:]/g, (token) => {
+    if (token.length > 1) return token;
+    if (token === ":") return ": ";
+    return "]}".includes(token) ? newline(-1) + token : token + newline(token === "," ? 0 : 1);
+  });
+}

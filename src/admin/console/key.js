@@ -2,7 +2,16 @@
 
 import { runInDatabase } from "./api.js";
 import { badge, html, inputById, note, panel, show, table } from "./dom.js";
-import { bytes, fromText, plural, timeLeft, toLines, toText, UNKNOWN } from "./format.js";
+import {
+  bytes,
+  fromText,
+  indentJson,
+  plural,
+  timeLeft,
+  toLines,
+  toText,
+  UNKNOWN,
+} from "./format.js";
 import { nodeTone } from "./ring.js";
 
 /**
@@ -13,6 +22,8 @@ import { nodeTone } from "./ring.js";
  * @typedef {{values: unknown[], types: string[], clock: string}} Versions
  */
 
+const DOCUMENT = "ReJSON-RL";
+
 /** @type {Record<string, string>} */
 const LENGTH_COMMANDS = {
   string: "STRLEN",
@@ -21,6 +32,7 @@ const LENGTH_COMMANDS = {
   set: "SCARD",
   zset: "ZCARD",
   stream: "XLEN",
+  [DOCUMENT]: "JSON.DEBUG MEMORY",
 };
 
 /** Larger values are not fetched whole. */
@@ -56,15 +68,17 @@ const writer = ({ node }) => (node === "n0" ? "" : ` by ${node}`);
 function renderSiblings({ values, types, clock }, copies) {
   // Increments merge siblings into one value, so writes and values do not always pair up.
   const writes = Object.values(copies).find((copy) => copy?.clock === clock)?.siblings;
-  const isPaired = types.join() === "string" && writes?.length === values.length;
+  const isPaired = ["string", DOCUMENT].includes(types.join()) && writes?.length === values.length;
   const cards = values.map((value, at) => {
     const write = isPaired && writes[at];
     const isVisible = values.length > 1 && at === values.length - 1;
+    // Beside strings, only the visible value is known to be a document.
+    const isDocument = types.at(-1) === DOCUMENT && (types.length === 1 || isVisible);
     const by = write && `Written${writer(write)} at ${new Date(write["time-ms"]).toISOString()} `;
     return html(
       "div.sibling",
       html("small", by, isVisible && badge("good", "reads return this")),
-      html("pre", valueText(value)),
+      html("pre", valueText(isDocument ? indentJson(`${value}`) : value)),
     );
   });
   const title = values.length > 1 ? `${values.length} siblings` : "Value";
@@ -101,14 +115,15 @@ async function renderKey(name, db) {
     ["KV.REPORT", "KEY", key],
   );
   const isString = type.value === "string";
+  const isText = isString || type.value === DOCUMENT;
   const [length] = LENGTH_COMMANDS[type.value]
-    ? await ask([LENGTH_COMMANDS[type.value], key])
+    ? await ask([...LENGTH_COMMANDS[type.value].split(" "), key])
     : [type];
   let value;
   if (type.value === "none" || length.error) {
     value = panel(length, () => note("This key does not exist."));
   } else if (
-    isString
+    isText
       ? length.value <= SIZE_MAX
       : length.value <= ELEMENTS_MAX && !(memory.value > 8 * SIZE_MAX)
   ) {
@@ -120,10 +135,10 @@ async function renderKey(name, db) {
       html("div", html("h2", "Start of the value"), html("pre", toLines(text))),
     );
   } else {
-    value = note("This collection is too large to show here.");
+    value = note(`This ${isText ? "document" : "collection"} is too large to show here.`);
   }
   const total = typeof length.value === "number" ? length.value : null;
-  const size = isString || total === null ? bytes(total) : plural(total, "element");
+  const size = isText || total === null ? bytes(total) : plural(total, "element");
   const facts = [
     ["Type", type.value],
     ["Size", size],

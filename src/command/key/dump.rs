@@ -38,6 +38,7 @@ use kvorum_base::time::UnixMs;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_rdb::value::{HashField, RdbValue};
 use kvorum_rdb::{self as rdb, Dialect};
+use kvorum_value::document::DOCUMENT_NAME;
 use kvorum_value::element::Element;
 use kvorum_value::mutation::{Expire, Mutation};
 use kvorum_value::stream::export::is_valid_export;
@@ -91,6 +92,8 @@ impl From<RestoreError> for CommandError<'_> {
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum DumpValue<'a> {
     String(Cow<'a, [u8]>),
+    /// Valid, compact JSON.
+    Document(Cow<'a, [u8]>),
     Collection(ValueKind, Vec<Element<'a>>),
 }
 
@@ -102,6 +105,7 @@ const fn type_tag(kind: ValueKind) -> u8 {
         ValueKind::Set => 3,
         ValueKind::Zset => 4,
         ValueKind::Stream => 5,
+        ValueKind::Json => panic!("documents have no native format"),
     }
 }
 
@@ -140,6 +144,10 @@ fn encode_payload(
     }
     let collection = view.collection(view.kind)?;
     let elements = match view.kind {
+        ValueKind::Json => {
+            let text = collection.get(DOCUMENT_NAME).map(|element| element.value);
+            return Ok(encode(DumpValue::Document(text.unwrap_or_default())));
+        }
         ValueKind::Stream => StreamView::of(&collection).export(&call.views.version_vector(key)),
         _ => collection.iter().collect(),
     };
@@ -156,6 +164,11 @@ impl<'a> DumpValue<'a> {
                 let expire = expire_at.map_or(Expire::Clear, Expire::At);
                 Mutation::Put { value: string, expire }
             }
+            DumpValue::Document(text) => Mutation::create(
+                ValueKind::Json,
+                expire_at,
+                vec![Element::field(DOCUMENT_NAME, text)],
+            ),
             DumpValue::Collection(kind, mut elements) => {
                 elements.retain(|element| !is_expired(element.expire_at));
                 Mutation::create(kind, expire_at, elements)
@@ -171,6 +184,7 @@ impl<'a> DumpValue<'a> {
     fn into_rdb(self) -> RdbValue<'a> {
         let (kind, elements) = match self {
             DumpValue::String(string) => return RdbValue::String(string),
+            DumpValue::Document(text) => return RdbValue::Document(text),
             DumpValue::Collection(ValueKind::Stream, all) => return stream::rdb::to_rdb(&all),
             DumpValue::Collection(kind, elements) => (kind, elements.into_iter()),
         };
@@ -197,6 +211,7 @@ impl<'a> DumpValue<'a> {
         let scored = |(member, score)| Element::scored(member, score + 0.0);
         let (kind, elements): (_, Vec<_>) = match value {
             RdbValue::String(string) => return Some(DumpValue::String(string)),
+            RdbValue::Document(text) => return Some(DumpValue::Document(text)),
             RdbValue::List(all) => (ValueKind::List, all.into_iter().map(Element::item).collect()),
             RdbValue::Set(all) => (ValueKind::Set, all.into_iter().map(Element::member).collect()),
             RdbValue::Zset(all) => (ValueKind::Zset, all.into_iter().map(scored).collect()),
@@ -225,6 +240,10 @@ fn encode_native(value: &DumpValue<'_>) -> Vec<u8> {
             out.put(string);
             return append_checksum(out);
         }
+        // Every release that has documents reads RDB.
+        DumpValue::Document(_) => {
+            return rdb::payload::encode(&value.clone().into_rdb(), Dialect::Redis);
+        }
         DumpValue::Collection(kind, elements) => (*kind, elements),
     };
     let mut out = payload_header(kind);
@@ -240,7 +259,7 @@ fn encode_native(value: &DumpValue<'_>) -> Vec<u8> {
             }
             ValueKind::List | ValueKind::Stream => out.put_bytes(&element.value),
             ValueKind::Zset => out.put_u64(element.score.to_bits()),
-            ValueKind::Set | ValueKind::String => {}
+            ValueKind::Set | ValueKind::String | ValueKind::Json => {}
         }
     }
     append_checksum(out)
@@ -319,7 +338,7 @@ fn read_elements(kind: ValueKind, body: &[u8]) -> Result<Vec<Element<'_>>, WireE
                 }
                 Element::scored(name, score)
             }
-            ValueKind::Set | ValueKind::String => Element::member(name),
+            ValueKind::Set | ValueKind::String | ValueKind::Json => Element::member(name),
         });
     }
     cursor.end()?;

@@ -56,10 +56,11 @@ fn encoding<'a>(view: &KeyView<'_>) -> Result<&'static str, CommandError<'a>> {
             _ => "raw",
         });
     }
-    if view.kind == ValueKind::Stream {
-        return Ok("stream");
-    }
-    let fields = view.collection(view.kind)?;
+    let fields = match view.kind {
+        ValueKind::Stream => return Ok("stream"),
+        ValueKind::Json => return Ok("raw"),
+        kind => view.collection(kind)?,
+    };
     let is_short = |element: Element<'_>| {
         element.name.len().max(element.value.len()) <= LISTPACK_VALUE_SIZE_MAX
     };

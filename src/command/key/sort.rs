@@ -212,7 +212,7 @@ fn parse_weight<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
 fn fields_of<'v, 'b>(view: &'v KeyView<'b>) -> Result<Cow<'v, CollectionView<'b>>, WrongType> {
     match view.kind {
         kind @ (ValueKind::List | ValueKind::Set | ValueKind::Zset) => view.collection(kind),
-        ValueKind::String | ValueKind::Hash | ValueKind::Stream => Err(WrongType),
+        ValueKind::String | ValueKind::Hash | ValueKind::Stream | ValueKind::Json => Err(WrongType),
     }
 }
 

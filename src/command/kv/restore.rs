@@ -40,6 +40,7 @@ use crate::spec::parse::{is_keyword, parse_i64};
 use crate::spec::{CommandContext, ExecKind, Spec};
 use kvorum_base::time::UnixMs;
 use kvorum_causality::context::CausalContext;
+use kvorum_value::document::documents_of;
 use kvorum_value::element::Element;
 use kvorum_value::mutation::{ContextWrite, Edit, Expire, Mutation, NewCollection};
 use kvorum_value::stream::StreamView;
@@ -207,7 +208,12 @@ fn restore_part(call: &mut CommandContext<'_, '_>) {
             return Ok(());
         }
         let is_written = match options.decode(call.args[3])? {
-            DumpValue::String(value) => add_sibling(call, count, value, options.expire_at)?,
+            DumpValue::String(value) => {
+                add_sibling(call, count, (ValueKind::String, value), options.expire_at)?
+            }
+            DumpValue::Document(text) => {
+                add_sibling(call, count, (ValueKind::Json, text), options.expire_at)?
+            }
             DumpValue::Collection(kind, elements) => add_elements(
                 call,
                 count,
@@ -222,17 +228,23 @@ fn restore_part(call: &mut CommandContext<'_, '_>) {
 fn add_sibling<'a>(
     call: &mut CommandContext<'a, '_>,
     count: u64,
-    value: Cow<'a, [u8]>,
+    (kind, value): (ValueKind, Cow<'a, [u8]>),
     expire_at: Option<UnixMs>,
 ) -> Result<bool, CommandError<'a>> {
     check_level(call)?;
     let key = call.args[1];
     let entry = call.views.history(key).unwrap_or_default().without_expired(call.now);
-    if entry.visible(call.now).is_none() || entry.values(call.now).len() as u64 != count {
+    let is_document = kind == ValueKind::Json;
+    let held = if is_document {
+        documents_of(&entry).values().len()
+    } else {
+        entry.values(call.now).len()
+    };
+    if entry.visible(call.now).is_none() || held as u64 != count {
         return Ok(false);
     }
     let put = Some((value, expire_at.map_or(Expire::Clear, Expire::At)));
-    let write = Box::new(ContextWrite { context: CausalContext::new(), put });
+    let write = Box::new(ContextWrite { context: CausalContext::new(), put, is_document });
     call.mutations.push((key, Mutation::WithContext(write), RESTORE));
     Ok(true)
 }

@@ -19,35 +19,44 @@
 
 use std::borrow::Cow;
 
+use crate::json::write::JSON_SET;
 use crate::spec::CommandContext;
 use crate::spec::error::{CommandError, reply_or_error};
-use crate::spec::event::{DEL, NO_EVENTS};
+use crate::spec::event::{DEL, EXPIRE, KeyEvents, NO_EVENTS};
 use crate::spec::parse::is_keyword;
 use crate::stream::entry_reply::reply_all_entries;
 use crate::string::{Options, OptionsDialect, set_events};
 use kvorum_causality::context::{CausalContext, CausalRelation};
+use kvorum_json::compact::compact_text;
 use kvorum_resp::reply::Reply;
 use kvorum_value::collection_view::CollectionView;
 use kvorum_value::context_token::TokenSigner;
-use kvorum_value::mutation::{ContextWrite, Mutation};
+use kvorum_value::document::documents_of;
+use kvorum_value::mutation::{ContextWrite, Expire, Mutation};
 use kvorum_value::stream::StreamView;
 use kvorum_value::view::ValueKind;
 
+const JSON_SET_EXPIRE: KeyEvents = &[JSON_SET[0], EXPIRE[0]];
+
 /// `KV.GET key`: the siblings, their types, the version vector and a context token. Siblings are
-/// grouped by type with the visible type last; strings come oldest first, and GET returns the last
-/// one. A collection counts as one value. Never fails with WRONGTYPE.
+/// grouped by type with the visible type last; strings and documents come oldest first, and reads
+/// return the last one. A collection counts as one value. Never fails with WRONGTYPE.
 pub fn get(call: &mut CommandContext<'_, '_>) {
     let key = call.args[1];
     let entry = call.views.history(key).unwrap_or_default().without_expired(call.now);
     let (strings, kinds) = (entry.values(call.now), entry.kinds(call.now));
-    let collections = entry.collection_views(call.now);
+    let mut collections = entry.collection_views(call.now);
+    collections.retain(|collection| collection.kind() != ValueKind::Json);
+    let documents = documents_of(&entry);
+    let documents = if kinds.is_empty() { Vec::new() } else { documents.values() };
     call.reply.map(4);
     call.reply.bulk(b"values");
-    call.reply.array(strings.len() + collections.len());
+    call.reply.array(strings.len() + documents.len() + collections.len());
     let mut collections = collections.iter();
     for kind in &kinds {
         match kind {
             ValueKind::String => strings.iter().for_each(|value| call.reply.bulk(&value.string())),
+            ValueKind::Json => documents.iter().for_each(|text| call.reply.bulk(&text.string())),
             _ => collections
                 .next()
                 .into_iter()
@@ -105,7 +114,7 @@ pub(super) fn check_level<'a>(call: &CommandContext<'a, '_>) -> Result<(), Comma
     }
 }
 
-/// `KV.SET key value [CONTEXT token] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
+/// `KV.SET key value [CONTEXT token] [JSON] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
 pub fn set(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         check_level(call)?;
@@ -120,8 +129,18 @@ pub fn set(call: &mut CommandContext<'_, '_>) {
             call.reply.null();
             return Ok(());
         }
-        let seen = ContextWrite { context, put: Some((Cow::Borrowed(value), expire)) };
-        call.mutations.push((key, Mutation::WithContext(Box::new(seen)), set_events(expire)));
+        let (value, events) = match options.is_document.then(|| compact_text(value)) {
+            None => (Cow::Borrowed(value), set_events(expire)),
+            Some(Ok(text)) if matches!(expire, Expire::At(_)) => (text.into(), JSON_SET_EXPIRE),
+            Some(Ok(text)) => (text.into(), JSON_SET),
+            Some(Err(why)) => {
+                call.reply.error(format!("ERR {why}"));
+                return Ok(());
+            }
+        };
+        let seen =
+            ContextWrite { context, put: Some((value, expire)), is_document: options.is_document };
+        call.mutations.push((key, Mutation::WithContext(Box::new(seen)), events));
         call.reply.ok();
         Ok(())
     });
@@ -141,7 +160,7 @@ pub fn del(call: &mut CommandContext<'_, '_>) {
         // If the token covers writes that this replica has not received, record it anyway, so that
         // they are not resurrected when they arrive.
         if exists || !entry.context().descends(&context) {
-            let seen = ContextWrite { context, put: None };
+            let seen = ContextWrite { context, put: None, is_document: false };
             let events = if exists { DEL } else { NO_EVENTS };
             call.mutations.push((key, Mutation::WithContext(Box::new(seen)), events));
         }

@@ -101,13 +101,14 @@ pub(crate) const SPECS: &[Spec] = &[
             CommandGroup::Kvorum,
             "0.1.0",
             PER_SIBLING,
-            "Writes a string that replaces the values a context token covers; the others, or all \
-             without a token, remain as siblings",
+            "Writes a string or document that replaces the values a context token covers; the \
+             others, or all without a token, remain as siblings",
         )
         .args(&[
             KEY,
             Arg::string("value"),
             Arg::string("token").token("CONTEXT").optional(),
+            Arg::pure_token("json", "JSON").optional(),
             Arg::oneof("condition", &[Arg::pure_token("nx", "NX"), Arg::pure_token("xx", "XX")]).optional(),
             Arg::oneof("expiration", SET_EXPIRATION).optional(),
         ]),

@@ -214,7 +214,7 @@ pub(crate) const SPECS: &[Spec] = &[
             CommandGroup::Server,
             "4.0.0",
             BY_SUBCOMMAND,
-            "Exists for compatibility: Kvorum has no modules",
+            "Exists for compatibility: Kvorum loads no modules",
         )
         .subcommands(&[
             help_spec("module|help", "5.0.0"),
@@ -224,7 +224,7 @@ pub(crate) const SPECS: &[Spec] = &[
                 SessionCommand::Info(Info::Modules),
                 &[Admin, Noscript],
                 CONSTANT,
-                "Returns an empty list: Kvorum has no modules",
+                "Names ReJSON, whose commands are built in",
             )
             .since("4.0.0")
             .tips(&["nondeterministic_output_order"]),

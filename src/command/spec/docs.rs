@@ -27,6 +27,8 @@ pub enum CommandGroup {
     Geo,
     /// Streams.
     Stream,
+    /// JSON documents.
+    Json,
     /// Connection management.
     Connection,
     /// Node management.
@@ -59,6 +61,7 @@ impl CommandGroup {
             CommandGroup::SortedSet => "sorted-set",
             CommandGroup::Geo => "geo",
             CommandGroup::Stream => "stream",
+            CommandGroup::Json => "json",
             CommandGroup::Connection => "connection",
             CommandGroup::Server => "server",
             CommandGroup::Cluster => "cluster",

@@ -56,6 +56,9 @@ pub enum Flag {
     /// It writes as [one actor on all nodes](crate::kv::restore). Kvorum-specific and not
     /// reported by `COMMAND INFO`.
     Restores,
+    /// It rewrites one JSON document, so it may be slow. Kvorum-specific and not reported by
+    /// `COMMAND INFO`.
+    EditsDocument,
 }
 
 impl Flag {
@@ -152,11 +155,13 @@ pub enum AclCategory {
     Transaction,
     /// Scripts.
     Scripting,
+    /// JSON documents.
+    Json,
 }
 
 impl AclCategory {
     /// Every category with its name, in Redis's order.
-    pub const ALL: [(AclCategory, &'static str); 21] = [
+    pub const ALL: [(AclCategory, &'static str); 22] = [
         (AclCategory::Keyspace, "keyspace"),
         (AclCategory::Read, "read"),
         (AclCategory::Write, "write"),
@@ -178,6 +183,7 @@ impl AclCategory {
         (AclCategory::Connection, "connection"),
         (AclCategory::Transaction, "transaction"),
         (AclCategory::Scripting, "scripting"),
+        (AclCategory::Json, "json"),
     ];
 
     /// Looks up a category by name, ignoring case.

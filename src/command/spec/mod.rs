@@ -298,6 +298,12 @@ impl Spec {
         }
     }
 
+    /// Whether it builds a whole collection or document, which for a large one is done off-lock.
+    #[inline]
+    pub fn builds_value(&self) -> bool {
+        self.flags.has(Flag::BuildsCollection) || self.flags.has(Flag::EditsDocument)
+    }
+
     /// Whether this is a well-formed MGET, MSET, DEL, UNLINK, EXISTS or TOUCH of several keys.
     #[inline]
     pub fn is_multi_key(&self, args: &[&[u8]]) -> bool {

@@ -56,6 +56,8 @@ pub(super) struct Options<'a> {
     comparison: Option<(StringComparison, &'a [u8])>,
     /// The token after CONTEXT.
     pub(super) context: Option<&'a [u8]>,
+    /// JSON.
+    pub(super) is_document: bool,
 }
 
 impl<'a> Options<'a> {
@@ -108,6 +110,9 @@ impl<'a> Options<'a> {
             _ if set && is_keyword(word, "NX") && !self.xx => &mut self.nx,
             _ if set && is_keyword(word, "XX") && !self.nx => &mut self.xx,
             _ if dialect == OptionsDialect::Set && is_keyword(word, "GET") => &mut self.get,
+            _ if dialect == OptionsDialect::KvSet && is_keyword(word, "JSON") => {
+                &mut self.is_document
+            }
             _ if set && is_keyword(word, "KEEPTTL") && self.expire.is_none() => &mut self.keep_ttl,
             _ if !set && is_keyword(word, "PERSIST") && self.expire.is_none() => &mut self.persist,
             _ => return Err(CommandError::Syntax),

@@ -4,6 +4,7 @@
 //! keys, and redis-cli for its hints.
 
 use crate::args::glob;
+use crate::json::MODULE_NAME;
 use crate::spec::Spec;
 use crate::spec::docs::{Arg, CommandDocs};
 use crate::spec::flags::{AccessFlags, AclCategories, AclCategory, CommandFlags, Flag};
@@ -159,8 +160,7 @@ enum CommandFilter<'a> {
     All,
     Category(Option<AclCategory>),
     Pattern(&'a [u8]),
-    /// There are no modules, so a filter by module lists nothing.
-    Module,
+    Module(&'a [u8]),
 }
 
 impl CommandFilter<'_> {
@@ -169,7 +169,7 @@ impl CommandFilter<'_> {
             [] => Some(CommandFilter::All),
             [filterby, kind, value] if is_keyword(filterby, "filterby") => {
                 match kind.to_ascii_lowercase().as_slice() {
-                    b"module" => Some(CommandFilter::Module),
+                    b"module" => Some(CommandFilter::Module(value)),
                     b"aclcat" => Some(CommandFilter::Category(AclCategory::from_name(value))),
                     b"pattern" => Some(CommandFilter::Pattern(value)),
                     _ => None,
@@ -184,7 +184,9 @@ impl CommandFilter<'_> {
             CommandFilter::All => true,
             CommandFilter::Category(category) => category.is_some_and(|c| spec.categories.has(c)),
             CommandFilter::Pattern(pattern) => glob::matches_nocase(pattern, spec.name.as_bytes()),
-            CommandFilter::Module => false,
+            CommandFilter::Module(name) => {
+                is_keyword(name, MODULE_NAME) && spec.name.starts_with("json.")
+            }
         }
     }
 }

@@ -27,6 +27,7 @@ const FAMILIES: &[&[Spec]] = &[
     super::set::specs::SPECS,
     super::zset::specs::SPECS,
     super::geo::specs::SPECS,
+    super::json::specs::SPECS,
     super::key::specs::SPECS,
     super::key::sort_specs::SPECS,
     super::server_specs::connection::SPECS,

@@ -42,6 +42,7 @@ const VALUES: &[&[&str]] = &[
     &["SADD k secret 1"],
     &["HSET k 1 1 2 secret", "HEXPIRE k 100 FIELDS 1 1"],
     &["ZADD k 0 secret 1 1"],
+    &[r#"JSON.SET k $ [["secret"],"secret",1,true]"#],
     &["GEOADD k 1 1 secret 1 1 1"],
     &[
         "XADD k 1 f secret",
@@ -188,6 +189,8 @@ impl<'r> RandomRequest<'r> {
             ("serialized-value", _) => {
                 return payload::encode(&RdbValue::String(b"1".into()), Dialect::Redis);
             }
+            ("path", _) => &["$", "$.*"],
+            ("value", _) if self.words[0].starts_with(b"json.") => &["1", r#""1""#],
             ("encoding", _) => &["u8"],
             ("id", _) => &["1", "1", "3", ">"],
             ("last-id", _) => &["3"],

@@ -73,7 +73,7 @@ const SPECIAL: &[(&str, DirectiveKind)] = &[
     ("daemonize", Remarked("Kvorum stays in the foreground")),
     ("logfile", Remarked(ON_STDERR)),
     ("syslog-enabled", Remarked(ON_STDERR)),
-    ("loadmodule", Remarked("Kvorum has no modules, so their commands are unknown")),
+    ("loadmodule", Remarked("Kvorum has no modules, but JSON is built in")),
     ("min-replicas-to-write", Remarked("--w sets how many copies a write needs")),
     ("min-slaves-to-write", Remarked("--w sets how many copies a write needs")),
 ];

@@ -65,6 +65,10 @@ pub(crate) enum Capability {
     EarlyReplies = 37,
     /// [Sessions and receipts](kvorum_linear::receipts) in `linear` groups, and pinned arguments.
     Receipts = 38,
+    /// JSON documents.
+    Documents = 39,
+    /// The cluster [takes them](crate::document_gate). Depends on the node's state.
+    DocumentsAllowed = 40,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -104,6 +108,8 @@ impl Capabilities {
         Capability::GossipDeltas,
         Capability::EarlyReplies,
         Capability::Receipts,
+        Capability::Documents,
+        Capability::DocumentsAllowed,
     ]);
 
     /// What is assumed of a peer until its first handshake.

@@ -12,6 +12,7 @@ use kvorum_coordinator::reachability::Reachability;
 use kvorum_ring::database::name_of;
 use kvorum_ring::slot::slot_of;
 use kvorum_storage::store::cold_read::Tier;
+use kvorum_value::document::sibling_dots;
 
 use super::Executor;
 
@@ -43,7 +44,7 @@ pub struct LocalKeyState {
     pub context: String,
     /// The number of concurrent values.
     pub siblings: usize,
-    /// The write of each concurrent string, oldest first.
+    /// The write of each concurrent string or document, oldest first.
     pub dots: Vec<Dot>,
     /// Where the value is.
     pub tier: &'static str,
@@ -98,12 +99,12 @@ impl Executor {
             };
         };
         LocalKeyState {
-            dot: entry.siblings().map(|(dot, _)| dot).max().map(|Dot { hlc, actor }| {
+            dot: sibling_dots(&entry).into_iter().max().map(|Dot { hlc, actor }| {
                 format!("{}@{}", hlc.0, actor.label(engine.store.node_of(actor)))
             }),
             context: entry.context().to_text(&|actor| engine.store.node_of(actor)),
-            siblings: entry.siblings().count(),
-            dots: entry.siblings().map(|(dot, _)| dot).collect(),
+            siblings: sibling_dots(&entry).len(),
+            dots: sibling_dots(&entry),
             tier: match tier {
                 _ if entry.is_tombstone() => "tombstone",
                 Tier::Cold => "disk",

@@ -1,5 +1,5 @@
 //! Runs commands that build a large collection (RENAME, COPY, SUNIONSTORE and related commands)
-//! off-lock, with optimistic concurrency.
+//! or rewrite a large document off-lock, with optimistic concurrency.
 //!
 //! ```text
 //!  parked ─► blocking thread: snapshot ─► run ─► build, encode ─► unchanged? ─► install
@@ -64,12 +64,12 @@ impl<'a> OffloadCommand<'a> {
                 }
             }
             // A read of a single vnode blocks only that vnode's writers.
-            _ if !request.spec.flags.has(Flag::BuildsCollection) => return None,
+            _ if !request.spec.builds_value() => return None,
             _ => (request.spec, request.args),
         };
         let is_read_only = !spec.flags.has(Flag::Write);
         match spec.run {
-            ExecKind::Slot(_) if is_read_only || spec.flags.has(Flag::BuildsCollection) => {
+            ExecKind::Slot(_) if is_read_only || spec.builds_value() => {
                 (!has_key_patterns(spec, args)).then_some(OffloadCommand {
                     spec,
                     args,
@@ -160,7 +160,9 @@ impl LocalExecutor {
         let mark = out.bytes.len();
         call.run(&counted, out);
         let changes = &mut call.mutations;
-        if snapshot.is_incomplete() {
+        let is_refused = !self.engine.node_state.allows_documents()
+            && changes.iter().any(|(_, change, _)| change.writes_new_document());
+        if snapshot.is_incomplete() || is_refused {
             return OffLockAttempt::Unsupported;
         }
         let vnodes = self.vnodes_of(request);

@@ -79,6 +79,10 @@ impl Permits {
             return None;
         }
         let key = router.cluster.locate(request.args[1], request.slot);
+        if unlikely!(request.spec.builds_value()) && router.local.should_offload(request, key.vnode)
+        {
+            return None;
+        }
         let permit = self.admit(router, request, &[key], batch.now)?;
         if permit.needs_precheck {
             return None;

@@ -27,7 +27,6 @@ use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
 use kvorum_command::args::blocking::is_null_reply;
 use kvorum_command::spec::ExecKind;
-use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_coordinator::replica_set::ReplicaSet;
@@ -432,7 +431,7 @@ impl<'r> RunRequest<'r> {
         keys: &[LocatedKey<'_>],
         out: &mut Reply,
     ) -> Option<Confirmation<'c>> {
-        if !self.request.spec.has_one_key(self.request.args) {
+        if !self.request.spec.has_one_key(self.request.args) || self.request.spec.builds_value() {
             return self.run_on_keys(scheduler, batch, (w, quorum), keys, out);
         }
         let task = VnodeRequest { request: self.request, vnode: keys[0].vnode };
@@ -440,7 +439,7 @@ impl<'r> RunRequest<'r> {
         admitted.run(&scheduler.local, &scheduler.coordinator, batch, out).ok()
     }
 
-    /// Runs a transaction, or a command that may have several keys or block.
+    /// Runs a transaction, or a command that may have several keys, block or be slow.
     fn run_on_keys<'c>(
         &self,
         scheduler: &'c Scheduler,
@@ -471,8 +470,7 @@ impl<'r> RunRequest<'r> {
         }
         let is_one_slot = keys.iter().all(|one| one.slot == keys[0].slot);
         let is_command = matches!(request.spec.run, ExecKind::Slot(_));
-        let may_offload =
-            request.spec.flags.has(Flag::BuildsCollection) || !is_one_slot && !request.writes();
+        let may_offload = request.spec.builds_value() || !is_one_slot && !request.writes();
         if unlikely!(may_offload)
             && scheduler.local.has_large_input(
                 (request.spec, request.args),

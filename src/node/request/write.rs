@@ -38,6 +38,7 @@ pub(super) struct WriteContext<'b> {
     has_peers: bool,
     /// Whether other regions coordinate these vnodes too.
     is_home_any: bool,
+    allows_documents: bool,
     pub(super) records: &'b mut CommandRecords,
     pub(super) events: &'b mut KeyspaceEvents,
 }
@@ -162,6 +163,9 @@ impl WriteContext<'_> {
         (key, change, events): &KeyMutation<'_>,
         previous_key: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
+        if unlikely!(!self.allows_documents) && change.writes_new_document() {
+            return Err(ApplyError::DocumentsUnsupported);
+        }
         let has_events = self.events.is_enabled();
         let before =
             unlikely!(has_events) && self.events.before_change(keys, key, self.expired_events);
@@ -188,7 +192,7 @@ impl WriteContext<'_> {
 
     /// Installs a collection built off-lock, whose record is the only one so far, and applies the
     /// command's other changes. Returns the replaced entry, or `None` if the keys have changed
-    /// since the snapshot and nothing was done.
+    /// since the snapshot or the first change is rejected; nothing was done then.
     pub(super) fn install_built(
         &mut self,
         txn: &mut TxnGuard<'_>,
@@ -217,6 +221,9 @@ impl WriteContext<'_> {
         }
         for mutation in others {
             let applied = self.apply(&mut locked_vnode(txn, mutation.0), mutation, previous_key);
+            if applied.is_err() && previous_key.is_none() {
+                return None;
+            }
             applied.expect("small writes and deletes cannot fail");
             previous_key = Some(mutation.0);
         }
@@ -328,6 +335,7 @@ impl LocalExecutor {
             is_replica: !has_peers || self.is_replica_of(vnodes),
             has_peers,
             is_home_any: has_peers && self.is_home_any(vnodes),
+            allows_documents: self.engine.node_state.allows_documents(),
             records,
             events,
         }

@@ -181,7 +181,7 @@ pub(crate) fn hello(server: &Server, session: &mut Session, args: &[&[u8]], out:
         text(out, "role", role);
     }
     out.bulk(b"modules");
-    out.array(0);
+    super::info::write_module_list(out);
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::UnixMs;
+use kvorum_command::json::{MODULE_NAME, MODULE_VERSION};
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::Info;
 use kvorum_command::spec::parse::{is_keyword, parse_i64};
@@ -53,8 +54,7 @@ pub(crate) fn run(
         Info::Role if client.role == ListenerRole::Client => role(server, out),
         Info::Role => sentinel::write_role(server, client, out),
         Info::Lolwut => lolwut(args, out),
-        // Modules are not supported.
-        Info::Modules => out.array(0),
+        Info::Modules => write_module_list(out),
         Info::Info => out.verbatim(&report_for_client(server, client, &args[1..])),
     }
 }
@@ -98,6 +98,21 @@ fn role(server: &Server, out: &mut Reply) {
     out.array(0);
 }
 
+/// The reply of MODULE LIST, which HELLO has too.
+pub(super) fn write_module_list(out: &mut Reply) {
+    out.array(1);
+    out.map(4);
+    ["name", MODULE_NAME, "ver"].iter().for_each(|word| out.bulk(word.as_bytes()));
+    out.integer(MODULE_VERSION);
+    ["path", "", "args"].iter().for_each(|word| out.bulk(word.as_bytes()));
+    out.array(0);
+}
+
+fn write_modules(_: &Server, info: &mut InfoWriter) {
+    const REST: &str = "api=1,filters=0,usedby=[],using=[],options=[]";
+    info.field("module", format_args!("name={MODULE_NAME},ver={MODULE_VERSION},{REST}"));
+}
+
 /// A section's name and the function that writes it.
 type InfoSection = (&'static str, fn(&Server, &mut InfoWriter));
 
@@ -110,7 +125,7 @@ const SECTIONS: &[InfoSection] = &[
     ("Stats", write_stats),
     ("Replication", write_replication),
     ("CPU", write_cpu),
-    ("Modules", |_, _| {}),
+    ("Modules", write_modules),
     ("Commandstats", write_commandstats),
     ("Errorstats", write_errorstats),
     ("Latencystats", write_latencystats),

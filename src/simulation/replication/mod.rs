@@ -3,6 +3,7 @@
 mod anti_entropy;
 mod contracts;
 mod coordinator_handover;
+mod documents;
 mod frozen_nodes;
 mod hinted_handoff;
 mod linearizability;

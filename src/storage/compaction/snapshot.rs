@@ -190,6 +190,7 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
     NodeStateFile {
         uses_author_watermarks: state.uses_author_watermarks,
         uses_receipts: state.uses_receipts,
+        allows_documents: state.allows_documents,
         boot,
         starts: state.starts.clone(),
         clean: false,

@@ -90,6 +90,8 @@ pub struct NodeState {
     has_inherited_actor: bool,
     /// As in `state_file`. Every write at W=1 reads it.
     has_sole_copies: AtomicBool,
+    /// As in `state_file`. Every write reads it.
+    allows_documents: AtomicBool,
     /// Orders writes of the file `group` with [`NodeState::check_incarnation`], and those of
     /// `users` too with [`NodeState::compact_journals`]. Taken before `state_writes`.
     raft_writes: Mutex<()>,
@@ -174,6 +176,7 @@ impl NodeState {
             layout: layout_made,
             uses_author_watermarks: before.as_ref().is_some_and(|old| old.uses_author_watermarks),
             uses_receipts: before.as_ref().is_some_and(|old| old.uses_receipts),
+            allows_documents: before.as_ref().is_some_and(|old| old.allows_documents),
             rotated_identity,
             stamp: Some(lock.stamp.clone()),
             lineage,
@@ -192,6 +195,7 @@ impl NodeState {
         Ok(NodeState {
             dir: dir.to_owned(),
             has_sole_copies: state.has_sole_copies.into(),
+            allows_documents: state.allows_documents.into(),
             state_file: Mutex::new(state),
             state_writes: Mutex::new(()),
             latest_incarnations: Mutex::new(met.clone()),
@@ -242,6 +246,24 @@ impl NodeState {
     /// The directory cannot be written.
     pub fn record_receipts(&self, uses_receipts: bool) -> io::Result<()> {
         self.update(|state| state.uses_receipts = uses_receipts)
+    }
+
+    /// Whether the cluster takes JSON documents.
+    #[inline]
+    pub fn allows_documents(&self) -> bool {
+        self.allows_documents.load(Ordering::Relaxed)
+    }
+
+    /// Persists that it does.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn allow_documents(&self) -> io::Result<()> {
+        if !self.allows_documents() {
+            self.update(|state| state.allows_documents = true)?;
+            self.allows_documents.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// The directory's lineage.

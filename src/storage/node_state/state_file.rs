@@ -29,6 +29,9 @@
 //! Corruption is recorded here because compaction may remove the corrupt segment, and with it the
 //! only evidence that an older value has replaced a lost one.
 //!
+//! Format 4 is format 3 in a directory that may have JSON documents. 0.2.0 refuses it, and so never
+//! replays records that it would take for corrupt.
+//!
 //! Format 2 has neither `complete` nor `marks`. Format 1, which predates the log, is the header
 //! line and the boot number in decimal.
 
@@ -44,6 +47,7 @@ use kvorum_membership::lineage::{Continuity, Lineage};
 use super::absent_peers::AbsentPeers;
 use super::cluster_identity::RotatedIdentity;
 
+const HEAD_WITH_DOCUMENTS: &str = "kvorum-life 4\n";
 pub(super) const HEAD: &str = "kvorum-life 3\n";
 pub(super) const HEAD_2: &str = "kvorum-life 2\n";
 pub(super) const HEAD_1: &str = "kvorum-life 1\n";
@@ -71,6 +75,8 @@ pub struct NodeStateFile {
     pub uses_author_watermarks: bool,
     /// Whether all members kept the receipts of `linear` writes when they were last seen.
     pub uses_receipts: bool,
+    /// Whether the cluster takes JSON documents. It is never unset.
+    pub allows_documents: bool,
     /// The machine's boot id when recovery last completed; empty if unknown.
     pub machine_boot_id: String,
     /// The directory's layout; `None` in format 1.
@@ -122,6 +128,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         rotated_identity,
         uses_author_watermarks,
         uses_receipts,
+        allows_documents,
         stamp,
         lineage,
         forked_at,
@@ -131,8 +138,9 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
     let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
+    let head = if *allows_documents { HEAD_WITH_DOCUMENTS } else { HEAD };
     let mut text =
-        format!("{HEAD}boot {}\nstart {start}\nclean {clean}\nwhole {complete}\n", boot.0);
+        format!("{head}boot {}\nstart {start}\nclean {clean}\nwhole {complete}\n", boot.0);
     text += &format!("machine {machine_boot_id}\n");
     if let Some(LogLayout { vnodes, lanes, cluster }) = layout {
         text += &format!("vnodes {vnodes}\nlanes {lanes}\ncluster {cluster:016x}\n");
@@ -201,6 +209,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             rotated_identity,
             uses_author_watermarks: false,
             uses_receipts: false,
+            allows_documents: false,
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
@@ -209,7 +218,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             passes_actor_on: false,
         });
     }
-    let marked = text.strip_prefix(HEAD);
+    let marked = text.strip_prefix(HEAD).or_else(|| text.strip_prefix(HEAD_WITH_DOCUMENTS));
     let rest = marked.or_else(|| text.strip_prefix(HEAD_2))?;
     let value = |name: &str| {
         let mut lines = rest.lines().filter_map(|line| line.split_once(' '));
@@ -249,6 +258,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         absent_peers: AbsentPeers::parse(value)?,
         uses_author_watermarks: flag("authors") == Some(true),
         uses_receipts: flag("receipts") == Some(true),
+        allows_documents: text.starts_with(HEAD_WITH_DOCUMENTS),
         machine_boot_id: value("machine")?.to_owned(),
         layout: Some(layout),
         rotated_identity,
@@ -293,6 +303,7 @@ mod tests {
         let state = NodeStateFile {
             uses_author_watermarks: false,
             uses_receipts: false,
+            allows_documents: false,
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,

@@ -223,7 +223,11 @@ impl VnodeWrite<'_> {
                 Some(Mutation::edit(ValueKind::Hash, names.into_iter().map(Edit::remove)))
             } else {
                 // A delete with an empty context removes only the expired siblings.
-                let seen = || ContextWrite { context: CausalContext::new(), put: None };
+                let seen = || ContextWrite {
+                    context: CausalContext::new(),
+                    put: None,
+                    is_document: false,
+                };
                 is_partly_expired(block, self.now).then(|| Mutation::WithContext(Box::new(seen())))
             };
             match change.map(|change| self.apply(key, &change, actor, out)) {

@@ -492,6 +492,7 @@ impl TierHarness {
                 Mutation::WithContext(Box::new(ContextWrite {
                     context: context.unwrap_or_default(),
                     put,
+                    is_document: false,
                 }))
             }
         }

@@ -55,8 +55,10 @@ impl<R: Read> BackupReader<R> {
     pub(super) fn read_value(&mut self, sink: PartSink<'_>) -> io::Result<()> {
         let (input, mut last_id) = (&mut self.input, (0, 0));
         let Some(kind) = self.unread.pop() else { return Ok(()) };
-        if kind == ValueKind::String {
-            return sink(ValuePart::String(input.string()?));
+        match kind {
+            ValueKind::String => return sink(ValuePart::String(input.string()?)),
+            ValueKind::Json => return sink(ValuePart::Document(input.string()?)),
+            _ => {}
         }
         while input.byte()? != 0 {
             sink(match kind {
@@ -77,7 +79,9 @@ impl<R: Read> BackupReader<R> {
                     last_id = id;
                     ValuePart::StreamEntry(RdbStreamEntry { id, fields })
                 }
-                ValueKind::Set | ValueKind::String => ValuePart::SetMember(input.string()?),
+                ValueKind::Set | ValueKind::String | ValueKind::Json => {
+                    ValuePart::SetMember(input.string()?)
+                }
             })?;
         }
         if kind == ValueKind::Stream {

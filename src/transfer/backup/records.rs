@@ -11,6 +11,7 @@
 //! set     3   { 1 │ member } … │ 0
 //! zset    4   { 1 │ member │ the bytes of its f64 score, reversed, as a number } … │ 0
 //! stream  5   { 1 │ id │ [string] } … │ 0 │ last id │ greatest deleted id │ entries added │ [group]
+//! json    6   string
 //!
 //! group      name │ last id │ entries read? │ [name │ seen at │ active at?] │ [delivery]
 //! delivery   id │ index of its consumer? │ delivered at │ count
@@ -29,6 +30,7 @@ use kvorum_base::wire::WireWrite;
 use kvorum_rdb::value::{EntryId, StreamMetadata};
 use kvorum_ring::database::{Database, name_of};
 use kvorum_value::collection_view::CollectionView;
+use kvorum_value::document::documents_of;
 use kvorum_value::entry::Entry;
 use kvorum_value::record::Record;
 use kvorum_value::stream::id::StreamId;
@@ -38,9 +40,9 @@ use kvorum_value::view::ValueKind;
 use super::blocks::{CONTENT_SIZE_MAX, compress};
 
 /// The types, by their numbers.
-pub(super) const KINDS: [ValueKind; 6] = {
-    use ValueKind::{Hash, List, Set, Stream, String, Zset};
-    [String, List, Hash, Set, Zset, Stream]
+pub(super) const KINDS: [ValueKind; 7] = {
+    use ValueKind::{Hash, Json, List, Set, Stream, String, Zset};
+    [String, List, Hash, Set, Zset, Stream, Json]
 };
 
 /// A block ends with the first key after so much content.
@@ -125,9 +127,13 @@ impl<F: FnMut(KeyBlock) -> io::Result<()>> KeyEncoder<F> {
     }
 
     fn write_entry(&mut self, stored: &[u8], entry: &Entry, now: UnixMs) -> io::Result<()> {
-        let (strings, collections) = (entry.values(now), entry.collection_views(now));
+        let (strings, mut collections) = (entry.values(now), entry.collection_views(now));
+        collections.retain(|collection| collection.kind() != ValueKind::Json);
+        let documents = documents_of(entry);
+        let mut documents = documents.values().into_iter();
         let count = |kind| match kind {
             ValueKind::String => strings.len(),
+            ValueKind::Json => documents.len(),
             _ => collections.iter().filter(|one| one.kind() == kind).count(),
         };
         let kinds = entry.kinds(now).into_iter();
@@ -137,6 +143,7 @@ impl<F: FnMut(KeyBlock) -> io::Result<()>> KeyEncoder<F> {
         let (mut strings, mut collections) = (strings.iter(), collections.iter());
         kinds.iter().try_for_each(|kind| match kind {
             ValueKind::String => self.write_string(&strings.next().expect("counted").string()),
+            ValueKind::Json => self.write_string(&documents.next().expect("counted").string()),
             ValueKind::Stream => self.write_stream(collections.next().expect("counted"), entry),
             _ => self.write_collection(collections.next().expect("counted")),
         })

@@ -331,15 +331,15 @@ fn is_enabled(line: &[u8]) -> bool {
     line.split(|&byte| byte == b' ').nth(2) == Some(b"on")
 }
 
-/// Loads the values of the key that `reader` has just returned. Only strings can be added beside
-/// another value, and they then hide it.
+/// Loads the values of the key that `reader` has just returned. Only strings and documents can be
+/// added beside another value, and they then hide it.
 fn load_key(
     loader: &mut KeyLoader<'_>,
     reader: &mut BackupReader<impl Read>,
     key: KeyHeader,
     kinds: &[ValueKind],
 ) -> io::Result<()> {
-    let first = kinds.iter().rposition(|kind| *kind != ValueKind::String).unwrap_or(0);
+    let first = kinds.iter().rposition(|kind| !kind.keeps_siblings()).unwrap_or(0);
     for kind in &kinds[..first] {
         let name = describe_key(key.database, &key.name);
         loader.report.remark(format!("{name}: a hidden {} was left out", kind.name()));

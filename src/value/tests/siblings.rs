@@ -15,7 +15,11 @@ use crate::view::{ValueKind, ViewValue};
 /// A write by a client that has seen `context`.
 fn context_write(context: &CausalContext, put: Option<(&str, Expire)>) -> Mutation<'static> {
     let put = put.map(|(value, expire)| (Cow::Owned(value.as_bytes().to_vec()), expire));
-    Mutation::WithContext(Box::new(ContextWrite { context: context.clone(), put }))
+    Mutation::WithContext(Box::new(ContextWrite {
+        context: context.clone(),
+        put,
+        is_document: false,
+    }))
 }
 
 fn values(entry: &Entry) -> Vec<String> {

@@ -29,7 +29,7 @@ macro_rules! family_tests {
 family_tests! {
     bitmaps channels cluster connection databases expiry functions geo hashes hyperloglogs keys
     lists notifications repair server sets siblings strings tools tracking transactions
-    streams zsets
+    json streams zsets
 }
 
 #[test]
@@ -154,6 +154,7 @@ fn transcripts_pass_on_a_keyspace_ring() {
         "functions",
         "geo",
         "hashes",
+        "json",
         "keys",
         "lists",
         "notifications",

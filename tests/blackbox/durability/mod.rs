@@ -13,6 +13,7 @@
 mod cold_data;
 mod corruption;
 mod disk_errors;
+mod documents;
 mod kills;
 mod single_node;
 mod torn_tail;

@@ -11,7 +11,7 @@ use super::ledger::{
     COUNTER_DIGITS, Call, Entries, Item, Kind, Ledger, Outcome, RegisterRecord, Write,
 };
 use super::nodes::Nodes;
-use super::workload::register_value;
+use super::workload::{DOCUMENT, register_value};
 use super::{WITHIN, eventually};
 
 /// How many violations a failure shows.
@@ -125,8 +125,10 @@ fn read_all(
     };
     let mut commands = vec!["READONLY".to_owned()];
     commands.extend(keys.iter().map(read));
-    commands
-        .extend(registers.keys().flat_map(|key| [format!("GET {key}"), format!("KV.GET {key}")]));
+    commands.extend(registers.keys().flat_map(|key| {
+        let get = if key.ends_with(DOCUMENT) { "JSON.GET" } else { "GET" };
+        [format!("{get} {key}"), format!("KV.GET {key}")]
+    }));
     let commands = commands.iter().map(|command| command.split(' ').collect());
     let replies = nodes.connect(node)?.pipeline(commands).map_err(|error| error.to_string())?;
     if let Some(error) = replies.iter().find(|reply| reply.error_code().is_some()) {

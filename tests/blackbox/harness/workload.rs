@@ -31,6 +31,9 @@ const KINDS: [Kind; 8] = {
 const SCRIPT: &str = "redis.call('SADD', KEYS[1], ARGV[1]) redis.call('RPUSH', KEYS[2], ARGV[2]) \
                       redis.call('INCRBY', KEYS[3], ARGV[3]) return 1";
 
+/// The end of the name of a register that is a JSON document.
+pub(crate) const DOCUMENT: &str = "document";
+
 type Command = Vec<String>;
 
 fn command(words: &[&str]) -> Command {
@@ -156,7 +159,7 @@ impl<'a> Worker<'a> {
     fn next_request(&mut self) -> (Command, Purpose) {
         let group = self.rng.usize(..GROUPS);
         let key = self.ledger.key(group, "register");
-        let request = match self.rng.u8(..20) {
+        let request = match self.rng.u8(..22) {
             0..2 => {
                 let value = self.ledger.unique();
                 // The first group's register is a long string, which is replicated by patches.
@@ -180,6 +183,7 @@ impl<'a> Worker<'a> {
                 let item = self.ledger.new_item(Kind::Stream, group);
                 Some((add(&item), Purpose::Add(vec![item])))
             }
+            15..17 if self.ledger.has_documents => Some(self.on_document(group)),
             14 => Some(self.mset(group)),
             _ => None,
         };
@@ -187,6 +191,19 @@ impl<'a> Worker<'a> {
             let item = self.ledger.new_item(KINDS[self.rng.usize(..KINDS.len())], group);
             (add(&item), Purpose::Add(vec![item]))
         })
+    }
+
+    /// A request for a register that is a JSON document.
+    fn on_document(&mut self, group: usize) -> (Command, Purpose) {
+        let key = self.ledger.key(group, DOCUMENT);
+        let write = self.rng.bool().then(|| self.ledger.unique());
+        // JSON.MERGE edits the old document, so no fallback replica runs it.
+        let name = if self.rng.bool() { "JSON.SET" } else { "JSON.MERGE" };
+        let request = match write {
+            Some(value) => command(&[name, &key, "$", &format!(r#"{{"value":{value}}}"#)]),
+            None => command(&["JSON.GET", &key, "value"]),
+        };
+        (request, Purpose::Register { key, write })
     }
 
     fn mset(&mut self, group: usize) -> (Command, Purpose) {
@@ -342,5 +359,9 @@ impl<'a> Worker<'a> {
 
 /// What a register holds. Text that is no number becomes 0, which is never written.
 pub(crate) fn register_value(reply: &Value) -> Option<u64> {
-    (!reply.is_nil()).then(|| text(reply).trim_start_matches('\0').parse().unwrap_or(0))
+    let number = |text: &str| {
+        let in_document = text.strip_prefix(r#"{"value":"#).and_then(|rest| rest.strip_suffix('}'));
+        in_document.unwrap_or(text.trim_start_matches('\0')).parse().unwrap_or(0)
+    };
+    (!reply.is_nil()).then(|| number(&text(reply)))
 }

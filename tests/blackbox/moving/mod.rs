@@ -2,6 +2,7 @@
 
 mod backup;
 mod backup_faults;
+mod documents;
 mod export;
 mod files;
 mod follow;

@@ -71,6 +71,25 @@ function key(command) {
   return command.find((word, i) => i > 0 && word.startsWith("{"));
 }
 
+/** @type {(json: import("redis").RedisClientType["json"]) => Promise<number>} */
+async function documents(json) {
+  const [key, other] = ["{nr}order", "{nr}other"];
+  const order = { name: "Zoë", items: [{ price: 5 }, { price: 20.5 }] };
+  assert.equal(await json.set(key, "$", order), "OK");
+  assert.equal(await json.set(key, "$", {}, { NX: true }), null);
+  assert.deepEqual(await json.get(key), order);
+  assert.deepEqual(await json.get(key, { path: "$.items[?(@.price > 10)]" }), [{ price: 20.5 }]);
+  assert.deepEqual(await json.numIncrBy(key, "$..price", 1), [6, 21.5]);
+  assert.deepEqual(await json.arrAppend(key, "$.items", { price: 1 }), [3]);
+  assert.deepEqual(await json.arrPop(key, { path: "$.items", index: 0 }), [{ price: 6 }]);
+  assert.deepEqual(await json.type(key, { path: "$.name" }), ["string"]);
+  assert.equal(await json.merge(key, "$", { items: null }), "OK");
+  assert.equal(await json.mSet([{ key: other, path: "$", value: [1] }]), "OK");
+  assert.deepEqual(await json.mGet([key, other], "$"), [[{ name: "Zoë" }], [[1]]]);
+  assert.equal((await json.del(key)) + (await json.del(other)), 2);
+  return 13;
+}
+
 async function nodeRedis() {
   const { createClient, createCluster } = require("redis");
   const url = `redis://${host}:${port}`;
@@ -104,6 +123,7 @@ async function nodeRedis() {
     assert(dels.every((reply) => reply === 1));
   }
   assert.equal(await client.del(Object.keys(tagged)), 2);
+  if (!process.env.CLIENTS_WITHOUT_JSON) count += await documents(client.json);
   await client.close();
   return count + 2;
 }

@@ -1,6 +1,7 @@
 """Plays tests/clients/session.json by redis-py: session.py plain|cluster HOST:PORT."""
 
 import json
+import os
 import pathlib
 import sys
 
@@ -94,12 +95,32 @@ def own_methods(client, kind):
     return 512
 
 
+def documents(client: redis.Redis | redis.RedisCluster) -> int:
+    docs, key, other = client.json(), "{py}order", "{py}other"
+    order = {"name": "Zoë", "paid": False, "items": [{"price": 5}, {"price": 20.5}]}
+    assert docs.set(key, "$", order) is True
+    assert docs.set(key, "$", {}, nx=True) is None
+    assert docs.get(key) == order
+    assert docs.get(key, "$.items[?(@.price > 10)]") == [{"price": 20.5}]
+    assert docs.numincrby(key, "$..price", 1) == [6, 21.5]
+    assert docs.arrappend(key, "$.items", {"price": 1}) == [3]
+    assert docs.toggle(key, "$.paid") == [1]
+    assert docs.merge(key, "$", {"items": None}) is True
+    assert docs.mset([(key, "$.name", "Ann"), (other, "$", {"name": "Bo"})]) is True
+    assert docs.mget([key, other], "$.name") == [["Ann"], ["Bo"]]
+    assert docs.get(key) == {"name": "Ann", "paid": True}
+    assert docs.delete(key) + docs.delete(other) == 2
+    return 13
+
+
 def main():
     kind, address = sys.argv[1:]
     host, port = address.rsplit(":", 1)
     library = redis.RedisCluster if kind == "cluster" else redis.Redis
     client = library(host=host, port=int(port))
     count = play(client, kind) + own_methods(client, kind)
+    if "CLIENTS_WITHOUT_JSON" not in os.environ:
+        count += documents(client)
     client.close()
     print(f"client redis-py {redis.__version__} {kind} ok ({count} commands)")
 

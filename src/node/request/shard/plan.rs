@@ -138,9 +138,10 @@ impl GatheredStep {
             runners.extend(seen.insert(shard).then_some(*shard));
         }
         let source = |&(at, shard): &(usize, Shard)| {
-            let is_moved = spec.name.starts_with("rename") && at == 1;
+            // Every shard of a JSON.MSET must find the same errors.
+            let is_read = spec.name.starts_with("rename") && at == 1 || spec.name == "json.mset";
             let member = if spec.name == "smove" { args[3].to_vec() } else { Vec::new() };
-            let outline = (written.contains(&at) && !is_moved).then_some(member);
+            let outline = (written.contains(&at) && !is_read).then_some(member);
             CopySource { key: args[at].to_vec(), shard, outline }
         };
         let mut named = BTreeSet::new();
@@ -207,6 +208,11 @@ impl StepPlan {
                     MergeRule::Merge(merge)
                 };
                 Some(split(args[1..].chunks(stride).map(piece).collect(), rule))
+            }
+            ExecKind::Slot(_) if spec.name == "json.mget" => {
+                let [name, named @ .., path] = &args[..] else { return None };
+                let piece = |key| ShardCommand::new(spec, [name, key, path]);
+                Some(split(named.iter().map(piece).collect(), MergeRule::Concat))
             }
             ExecKind::Slot(_) if spec.is_xread() => {
                 Some(split(command.stream_reads()?, MergeRule::Streams))

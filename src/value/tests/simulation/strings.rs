@@ -124,7 +124,11 @@ impl Simulation {
                 own.removed.extend(left);
             }
         }
-        let change = Mutation::WithContext(Box::new(ContextWrite { context: usable, put }));
+        let change = Mutation::WithContext(Box::new(ContextWrite {
+            context: usable,
+            put,
+            is_document: false,
+        }));
         if self.mutant == Mutant::TokenAlwaysMerged && survives {
             self.replicas[at].entry.context.merge(&context);
         }

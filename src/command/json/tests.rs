@@ -1,0 +1,52 @@
+//! Tests of the limits. The replies are in `tests/scenarios/json`.
+
+use crate::table::resolve;
+use crate::tests::model::Model;
+
+fn words(line: &str) -> Vec<&[u8]> {
+    line.split(' ').map(str::as_bytes).collect()
+}
+
+#[test]
+fn request_beyond_a_limit_is_refused_and_changes_nothing() {
+    const WORK: &str = "too much work";
+    let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+    let (deep, wide) = (nested(128), format!("[{}0]", "0,".repeat(20_000)));
+    let long = format!("\"{}\"", "x".repeat(1 << 20));
+    let (in_array, repeated) = (format!("[{long}]"), format!("${wide}"));
+    let cases = [
+        (&deep, "GET k $..*..*..*..*..*".to_owned(), WORK),
+        (&deep, "DEL k $..*..*..*..*..*".to_owned(), WORK),
+        (&deep, format!("GET k INDENT {long}"), WORK),
+        (&deep, format!("SET k $[0] {deep}"), "recursion limit"),
+        (&deep, format!("MSET k $ [0] k $[0] {deep}"), "recursion limit"),
+        (&deep, "ARRAPPEND k $..* []".to_owned(), "recursion limit"),
+        (&"{}".to_owned(), format!("MERGE k $.a {deep}"), "recursion limit"),
+        (&deep, format!("GET k $[?{}", "(".repeat(10_000)), "position 35, filters are nested"),
+        (&deep, format!("GET k {}", ".a".repeat(40_000)), "too long"),
+        (&wide, "GET k $[?($==$)]".to_owned(), WORK),
+        (&wide, format!("SET k $[*] {long}"), "at most 64 MB"),
+        (&in_array, format!("RESP k {repeated}"), WORK),
+        (&in_array, format!("STRAPPEND k {repeated} {long}"), "at most 64 MB"),
+        (&in_array, "GET k $[?@=~'x{500}y']".to_owned(), WORK),
+        (&in_array, "GET k $[?@=~'((x{99}){99}){99}']".to_owned(), "position 4"),
+    ];
+    for (document, request, error) in cases {
+        let mut model = Model::new();
+        let mut run =
+            |line: &str| String::from_utf8(model.run(&words(&format!("JSON.{line}")))).unwrap();
+        assert_eq!(run(&format!("SET k $ {document}")), "+OK\r\n");
+        let (before, reply) = (run("GET k"), run(&request));
+        assert!(reply.starts_with('-') && reply.contains(error), "{request:.40}: {reply:.99}");
+        assert!(run("GET k") == before, "{request:.40}");
+    }
+}
+
+#[test]
+fn only_an_unconditional_set_of_the_root_is_blind() {
+    let is_blind = |line| resolve(&words(line)).unwrap().is_blind(&words(line));
+    assert!(is_blind("JSON.SET k $ 1") && is_blind("JSON.SET k . [1] FPHA FP16"));
+    for line in ["JSON.SET k $.a 1", "JSON.SET k $ 1 NX", "JSON.SET k $ 1 XX", "JSON.MERGE k $ 1"] {
+        assert!(!is_blind(line), "{line}");
+    }
+}
