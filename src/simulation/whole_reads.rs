@@ -1,19 +1,21 @@
 //! Reads of several keys at every node, while nodes crash and links lag or are cut. No reply may
 //! show a part of an MSET or of a transfer. `rules::multi_key` has the set situations.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
+use kvorum_runtime::simulator::locks::with_preemption;
 
 use crate::harness::{StopOnDrop, Totals};
 use crate::platform::thread;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 
-use super::seeds::simulate_setups;
+use super::seeds::{simulate, simulate_setups};
 
 /// Each MSET writes the keys of one group. The groups take turns, so a write stays for seconds.
 const GROUPS: usize = 48;
@@ -199,5 +201,43 @@ fn no_read_sees_a_part_of_an_mset() {
     simulate_setups(&SETUPS, SETUPS.len() as u64, |setup, seed, totals| {
         run(setup, seed, totals);
         Ok(())
+    });
+}
+
+/// The sessions lose their core in the middle of a batch, so they end in another order than their
+/// transfers have run.
+#[test]
+fn transfers_of_interleaved_batches_reach_a_replica_in_order() {
+    simulate(|| {
+        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"));
+        let accounts = &Vec::from_iter((0..ACCOUNTS).map(|nth| format!("account:{nth}")));
+        let (mut reader, is_over) = (cluster.client(3), &AtomicBool::new(false));
+        let transfer = |_| {
+            let [from, to] = [(); 2].map(|()| &accounts[fastrand::usize(..ACCOUNTS)][..]);
+            [vec!["MULTI"], vec!["DECR", from], vec!["INCR", to], vec!["EXEC"]]
+        };
+        reader.run("READONLY").unwrap();
+        thread::sleep(Duration::from_secs(3));
+        let (mget, mut seen) = (format!("MGET {}", accounts.join(" ")), BTreeSet::new());
+        let writers = [1, 1, 2].map(|node| cluster.client(node));
+        with_preemption(Duration::from_millis(5), || {
+            thread::scope(|scope| {
+                let _stop = StopOnDrop(is_over);
+                for mut writer in writers {
+                    scope.spawn(move || {
+                        while !is_over.load(Ordering::SeqCst) {
+                            writer.pipeline((0..8).flat_map(transfer)).unwrap();
+                        }
+                    });
+                }
+                for _ in 0..1_000 {
+                    let Value::Array(all) = reader.run(&mget).unwrap() else { continue };
+                    assert_eq!(all.iter().map(balance).sum::<i64>(), 0);
+                    seen.insert(Vec::from_iter(all.iter().map(balance)));
+                    thread::sleep(Duration::from_millis(1));
+                }
+            })
+        });
+        assert!(seen.len() > 20, "{} states", seen.len());
     });
 }

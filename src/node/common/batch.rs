@@ -37,6 +37,7 @@ use super::run_replies::{RunPart, RunReplies};
 use super::scatter_gather::ScatterGather;
 use super::script_cache::PeerLookup;
 use super::slab::SlabKey;
+use super::unsent_txns::BatchTxns;
 use super::watched_keys::WatchedKeys;
 use kvorum_raft::log::Term;
 
@@ -340,6 +341,7 @@ pub struct Batch {
     pub(crate) outgoing: OutgoingByPeer,
     pub(crate) pending_writes: Vec<PendingWrite>,
     pub(crate) records: CommandRecords,
+    pub(crate) txns: BatchTxns,
     pub(crate) replies: BatchReplies,
     pub(crate) publishes: PublishBatch,
     /// Keyspace events and cache invalidations.
@@ -409,6 +411,7 @@ impl Batch {
             outgoing: OutgoingByPeer::default(),
             pending_writes: Vec::new(),
             records: CommandRecords::default(),
+            txns: BatchTxns::default(),
             replies: BatchReplies::default(),
             publishes: PublishBatch::default(),
             events: KeyspaceEvents::default(),

@@ -255,12 +255,16 @@ impl QuorumCoordinator {
             let mut pending = self.inflight.pending_writes.lock();
             batch.pending_writes.drain(..).map(|write| pending.insert(write)).collect()
         };
+        if !batch.txns.followed.is_empty() {
+            self.send_followed_txns(batch);
+        }
         let mut again = false;
         for peer in 0..batch.outgoing.len() {
             if !batch.outgoing[peer].is_empty() {
                 again |= !self.send(batch, peer as MemberIndex, &keys);
             }
         }
+        self.local.unsent_txns.on_batch_ended(&mut batch.txns);
         if again {
             // A failed send may have completed requests whose replies go to other peers.
             self.flush(batch);
@@ -418,6 +422,7 @@ impl Executor {
                 self.send_without_results(peer, &outgoing.frames);
             }
         }
+        self.local.unsent_txns.on_batch_ended(&mut batch.txns);
         batch.grace_guard.leave();
     }
 

@@ -8,6 +8,7 @@ use crate::access::AccessControl;
 use crate::common::batch::Batch;
 use crate::common::blocked_clients::BlockedClients;
 use crate::common::expired_events::ExpiredEvents;
+use crate::common::unsent_txns::UnsentTxns;
 use crate::common::{ColdKeys, Request, VnodeRequest};
 use crate::engine::Engine;
 use crate::pubsub::PubSub;
@@ -43,6 +44,8 @@ pub struct LocalExecutor {
     pub scripting: Scripting,
     /// Held by a transaction that may touch any key, and to wait for one vnode while holding another.
     pub(super) exclusive_txn: Mutex<()>,
+    /// Those of the node. A group has its own order, and adds none.
+    pub(super) unsent_txns: Arc<UnsentTxns>,
     /// Tracks which expiries have been announced.
     pub(crate) expired_events: Arc<ExpiredEvents>,
     /// Set if the store is a group's.

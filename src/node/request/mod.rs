@@ -67,6 +67,7 @@ use super::common::RequestOutcome;
 use super::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use super::common::grace_period::GracePeriods;
 use super::common::reply_queue::{ReplyBytes, ReplyQueue};
+use super::common::unsent_txns::UnsentTxns;
 use super::engine::Engine;
 use super::pubsub::PubSub;
 use super::replication::Replication;
@@ -125,6 +126,7 @@ impl Executor {
             blocked: Arc::default(),
             scripting: Scripting::new(engine, cluster, request_timeout_ms),
             exclusive_txn: Mutex::default(),
+            unsent_txns: Arc::new(UnsentTxns::new(engine.store.vnode_count())),
             expired_events: pubsub.expired_events.clone(),
             scope: None,
         };

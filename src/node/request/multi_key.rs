@@ -208,6 +208,9 @@ impl<'a> MultiKeyCommand<'a> {
                 }
             })?;
         }
+        if self.executor.role.has_peers() {
+            self.executor.unsent_txns.on_txn(&mut batch.txns, &mut batch.records, &txn);
+        }
         drop(txn);
         self.refresh_clocks(batch);
         self.executor.finish_txn(batch, self.vnodes.as_slice());

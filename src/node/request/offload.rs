@@ -194,6 +194,9 @@ impl LocalExecutor {
                 self.require_unlocked(|| wanted_slots(request)).ok()?;
                 let before = write.install_built(txn, &snapshot, built, changes)?;
                 request.session_tag.inspect(|tag| tag.commit(txn, &out.bytes[mark..], &[]));
+                if self.role.has_peers() {
+                    self.unsent_txns.on_txn(&mut batch.txns, write.records, txn);
+                }
                 Some(before)
             })
         };

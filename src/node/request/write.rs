@@ -294,7 +294,11 @@ impl LocalExecutor {
             match request.session_tag.filter(|tag| tag.wants_receipt) {
                 None => write.run(keys, (request.spec, request.args), clock, out),
                 Some(tag) => write.run_with_receipt(keys, (request, tag), clock, out),
+            }?;
+            if write.has_peers {
+                self.unsent_txns.on_write(&mut batch.txns, write.records, &[vnode]);
             }
+            Ok(())
         })?;
         self.signal_changes(batch);
         self.engine.require_commit(batch, vnode);

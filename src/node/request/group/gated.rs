@@ -57,6 +57,7 @@ impl Executor {
             blocked: group.blocked.clone(),
             scripting: self.local.scripting.for_group(engine),
             exclusive_txn: Default::default(),
+            unsent_txns: self.local.unsent_txns.clone(),
             expired_events: Arc::default(),
             scope: Some(GroupScope {
                 spec: group.spec.clone(),

@@ -1,5 +1,7 @@
 //! The coordinator's data path (Dynamo §4.5): admit → run → replicate → wait for W copies.
 
+use std::mem::take;
+
 use crate::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo, TakeReplyTo};
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::{ColdKeys, RequestOutcome, VnodeRequest, locked_out};
@@ -149,6 +151,9 @@ impl QuorumCoordinator {
         if self.cluster.has_remote_replicas() && !batch.records.ends.is_empty() {
             self.order_behind_last_writer(vnode);
         }
+        if !batch.txns.followed.is_empty() {
+            self.require_followed_txns(batch, vnode);
+        }
         let (mut candidates, replicas) = (0, self.cluster.routes.replica_set(vnode));
         let first = self.cluster.routes.first_write_targets(vnode, usize::from(w.max(2) - 1));
         let (outgoing, records) = (&mut batch.outgoing, &mut batch.records);
@@ -193,6 +198,38 @@ impl QuorumCoordinator {
             },
         );
         (candidates, replicas)
+    }
+
+    /// Makes the batch wait until the transactions that it follows are in the WAL. In one lane,
+    /// they precede its own write.
+    fn require_followed_txns(&self, batch: &mut Batch, vnode: VnodeId) {
+        let has_lanes = !self.engine.store.is_one_lane(&[VnodeId(0), VnodeId(1)]);
+        if has_lanes && self.local.role.is_together_at(vnode) {
+            let all = (0..self.cluster.routes.vnodes()).map(VnodeId);
+            all.for_each(|vnode| self.engine.require_commit(batch, vnode));
+        }
+    }
+
+    /// Sends copies of the [unsent transactions](crate::common::unsent_txns) that the batch's
+    /// writes follow.
+    pub(in crate::request) fn send_followed_txns(&self, batch: &mut Batch) {
+        let own = (take(&mut batch.outgoing), take(&mut batch.records));
+        self.local.unsent_txns.send_followed(take(&mut batch.txns.followed), |txns| {
+            for (vnode, record) in txns {
+                batch.records.clear();
+                batch.records.is_txn = true;
+                batch.records.bytes.extend_from_slice(record);
+                batch.records.end_record();
+                self.replicate(batch, vnode, &[], None, 1);
+            }
+            for peer in 0..batch.outgoing.len() as MemberIndex {
+                if !batch.to(peer).is_empty() {
+                    // Without a link they go to the backlog, like the batch's own.
+                    self.replication.append(peer, batch.to(peer), |_| unreachable!("no waiter"));
+                }
+            }
+        });
+        (batch.outgoing, batch.records) = own;
     }
 
     /// Keeps a new coordinator's writes from overtaking its predecessor's transactions on their way

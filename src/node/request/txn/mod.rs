@@ -471,6 +471,9 @@ impl LocalTxn<'_> {
             false => engine.store.txn_unless_busy(vnodes, now),
         };
         locked.as_mut().map_or_else(locked_out, run)?;
+        if let Some(txn) = locked.as_ref().filter(|_| executor.role.has_peers()) {
+            executor.unsent_txns.on_txn(&mut batch.txns, &mut batch.records, txn);
+        }
         drop(locked);
         if unlikely!(may_be_long) {
             executor.refresh_clocks(batch);
