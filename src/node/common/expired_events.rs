@@ -12,6 +12,8 @@
 //! ```text
 //!  { first vnode u16 │ count u16 │ Unix milliseconds u64 } …
 //! ```
+//!
+//! A linear group has no watermarks: its leader deletes each expired key, and announces that.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -83,6 +85,17 @@ impl ExpiredEvents {
             |vnode, at: UnixMs| at > self.watermark(vnode) && at.0 + REMEMBER_MS_MAX > now.0;
         self.announced.lock().retain(|_, &mut (vnode, at)| is_needed(vnode, at));
         self.overdue.lock().retain(|_, at| at.0 + REMEMBER_MS_MAX > now.0);
+    }
+
+    /// Like [`Self::should_announce`], for a key that a leader has just deleted.
+    pub(crate) fn on_deleted(&self, vnode: VnodeId, key: &[u8], at: UnixMs) -> bool {
+        self.announced.lock().remove(key) != Some((vnode, at))
+    }
+
+    /// Forgets the keys that expired before `time`, and leaves the watermarks as they are.
+    pub(crate) fn forget_before(&self, time: UnixMs) {
+        self.announced.lock().retain(|_, (_, at)| *at >= time);
+        self.overdue.lock().retain(|_, at| *at >= time);
     }
 
     /// Encodes the known watermarks of `vnodes` for a peer.

@@ -27,7 +27,6 @@ use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::txn_table_key;
 use kvorum_storage::store::expire::ExpireOutcome;
-use kvorum_storage::store::overflow::due_keys::expiries_recalled_until;
 
 use super::slot_locks::SharedTxnTable;
 use super::{GroupScope, LinearGroup};
@@ -264,8 +263,9 @@ impl Scheduler {
             let Some(vnode) =
                 vnodes.clone().map(VnodeId).find(|vnode| store.has_expiry_due(*vnode, now))
             else {
-                let all = self.local.own_vnodes().map(VnodeId);
-                self.local.expired_events.sweep(expiries_recalled_until(store, all, now));
+                // A key that a write has announced is deleted by now, even after a retry.
+                let deleted_before = UnixMs(now.0.saturating_sub(2 * EXPIRY_RETRY_MS));
+                self.local.expired_events.forget_before(deleted_before);
                 return false;
             };
             vnodes.start = vnode.0;
@@ -294,9 +294,7 @@ impl Scheduler {
                         (_, None) => {
                             batch.events.on_fields_expired(key, outcome == ExpireOutcome::Key)
                         }
-                        (_, Some(at))
-                            if self.local.expired_events.should_announce(vnode, key, at) =>
-                        {
+                        (_, Some(at)) if self.local.expired_events.on_deleted(vnode, key, at) => {
                             batch.events.on_expired(key);
                         }
                         (_, Some(_)) => {}
