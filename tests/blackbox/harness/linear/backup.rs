@@ -26,7 +26,7 @@ fn string(rest: &mut &[u8]) -> Vec<u8> {
     rest.split_off(..length).expect("a whole string").to_vec()
 }
 
-/// The workloads have only strings and lists.
+/// The workloads have only strings, lists, and documents, which count as strings.
 fn strings_in(mut content: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let (rest, mut strings) = (&mut content, BTreeMap::new());
     while !rest.is_empty() {
@@ -34,7 +34,7 @@ fn strings_in(mut content: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let (_database, key, _expiry) = (number(rest), string(rest), number(rest));
         for kind in kinds {
             match kind {
-                0 => drop(strings.insert(key.clone(), string(rest))),
+                0 | 6 => drop(strings.insert(key.clone(), string(rest))),
                 1 => {
                     while number(rest) == 1 {
                         string(rest);

@@ -142,6 +142,8 @@ impl fmt::Display for Op {
 pub(crate) struct KeySet {
     pub(crate) workload: Workload,
     number: usize,
+    /// Whether its values are JSON documents instead of strings.
+    pub(crate) has_documents: bool,
 }
 
 impl KeySet {
@@ -172,6 +174,8 @@ pub(crate) struct Entries {
     pub(crate) acknowledged: u64,
     pub(crate) rejected: u64,
     pub(crate) uncertain: u64,
+    /// Whether every other new bank consists of documents. Older releases have none.
+    pub(crate) allows_documents: bool,
 }
 
 #[derive(Debug)]
@@ -205,7 +209,10 @@ impl History {
         match entries.open.get(&(workload, slot)) {
             Some(&(set, count)) if count < KEY_SET_REQUESTS => set,
             _ => {
-                let set = KeySet { workload, number: entries.ops.len() };
+                let is_bank = matches!(workload, Workload::Bank | Workload::WideBank);
+                let number = entries.ops.len();
+                let has_documents = is_bank && entries.allows_documents && number % 2 == 1;
+                let set = KeySet { workload, number, has_documents };
                 entries.ops.insert(set, Vec::new());
                 entries.open.insert((workload, slot), (set, 0));
                 set

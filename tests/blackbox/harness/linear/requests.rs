@@ -134,15 +134,19 @@ pub(crate) fn names(set: KeySet, keys: &[Key]) -> String {
 }
 
 pub(crate) fn mget(set: KeySet, keys: Vec<Key>) -> Request {
-    let mget = command(&format!("MGET {}", names(set, &keys)));
-    Request::new("MGET", set, mget, vec![], move |reply| {
+    let (name, path) = if set.has_documents { ("JSON.MGET", " .") } else { ("MGET", "") };
+    let mget = command(&format!("{name} {}{path}", names(set, &keys)));
+    Request::new(name, set, mget, vec![], move |reply| {
         let values = array(reply).filter(|values| values.len() == keys.len())?;
         keys.iter().zip(values).map(|(&key, v)| Some(Step::Read(key, decode(set, v)?))).collect()
     })
 }
 
 pub(crate) fn set(set: KeySet, key: Key, version: Version) -> Request {
-    let command = vec!["SET".into(), set.key(key).into(), encode(set, version)];
+    let command = match set.has_documents {
+        true => command(&format!("JSON.SET {} $ {version}", set.key(key))),
+        false => vec!["SET".into(), set.key(key).into(), encode(set, version)],
+    };
     Request::write("SET", set, command, vec![Step::Write(key, version)])
 }
 
