@@ -504,6 +504,13 @@ impl Node {
         match *message {
             Message::Rep { vnode, record } => {
                 let receiver = &self.executor.receiver;
+                if record.len() > record::LARGE_RECORD_SIZE
+                    && reader.is_stream_live
+                    && let Some(txn) =
+                        receiver.begin_large_txn((peer, number), vnode, record, &reader.waiting)
+                {
+                    return self.merge_in_background(reader, peer, txn);
+                }
                 receiver.merge_replicated(batch, (peer, number), vnode, record, &reader.waiting);
             }
             Message::RepDeferred { vnode, size } => {
@@ -794,8 +801,9 @@ impl Node {
         size: usize,
     ) {
         let record = Vec::with_capacity(size.min(WHOLE_COLLECTION_SIZE_MAX));
-        let large = self.replication.begin_large_record(peer, number);
-        reader.partial_records.push_back(PartialRecord { position: large, vnode, size, record });
+        let position = self.replication.begin_large_record(peer, number);
+        let partial = PartialRecord { position, vnode, size, record, is_holding: false };
+        reader.partial_records.push_back(partial);
     }
 
     /// Appends a fragment to the oldest partially received record.
@@ -807,11 +815,15 @@ impl Node {
         if partial.record.len() >= partial.size
             && let Some(complete) = reader.partial_records.pop_front()
         {
-            let repair = self.repair.clone();
-            let pass_on = move |vnode| repair.gc.schedule_propagation(vnode);
-            let link = (reader.announced_lossy, reader.waiting.clone());
-            self.executor.receiver.merge_large_record(peer, complete, link, pass_on);
+            self.merge_in_background(reader, peer, complete);
         }
+    }
+
+    fn merge_in_background(&self, reader: &LinkReader, peer: MemberIndex, complete: PartialRecord) {
+        let repair = self.repair.clone();
+        let pass_on = move |vnode| repair.gc.schedule_propagation(vnode);
+        let link = (reader.announced_lossy, reader.waiting.clone());
+        self.executor.receiver.merge_large_record(peer, complete, link, pass_on);
     }
 
     /// Handles a part of an entry that a peer's exchange sends, with the peer's GC watermark.

@@ -25,7 +25,7 @@
 //!
 //! **Large changes** cause no head-of-line blocking. One that is slow to merge is sent in parts,
 //! interleaved with other frames, and a placeholder takes its position in the stream. Resent
-//! changes are always sent whole.
+//! changes are always sent whole. So are transactions, since later changes may build on them.
 //!
 //! **A stream to another region falls behind** when its [window](super::send_window) is full: it
 //! goes back to resuming on the same link. So does a stream that is
@@ -44,7 +44,7 @@ use smallvec::SmallVec;
 
 use kvorum_base::time::MonotonicMs;
 use kvorum_handoff::rate_control;
-use kvorum_value::record::is_slow_to_merge;
+use kvorum_value::record::{is_slow_to_merge, is_txn};
 
 use super::frame::FrameIter;
 use super::message::{Message, decode_rep, is_rep};
@@ -84,7 +84,7 @@ struct StreamPiece {
     before: u64,
     /// The sequence number of the last change among them.
     last: u64,
-    /// Whether this is a single change that is sent in parts.
+    /// Whether this is a single change that the peer may merge after later ones.
     is_large: bool,
 }
 
@@ -716,7 +716,9 @@ impl ReplicationStream {
 
     /// What is sent for a piece that goes out for the first time.
     fn frames_of(&mut self, piece: &StreamPiece) -> Bytes {
-        if piece.is_large { self.begin_parts(piece) } else { piece.bytes.clone() }
+        let is_in_parts =
+            piece.is_large && decode_rep(&piece.bytes).is_some_and(|(_, record)| !is_txn(record));
+        if is_in_parts { self.begin_parts(piece) } else { piece.bytes.clone() }
     }
 
     /// Returns the placeholder for a large change, and queues its record to be sent in parts.

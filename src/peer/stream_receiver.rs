@@ -33,6 +33,8 @@ pub struct StreamReceiver {
     received: u64,
     /// Changes being merged in the background, in ascending order.
     pending: PendingSeqs,
+    /// Those of them that no acknowledgement may pass, in ascending order.
+    held: Vec<u64>,
     /// Whether a change reported as pending has since been logged, and the peer has not been
     /// notified.
     needs_ack: bool,
@@ -100,6 +102,13 @@ impl StreamReceiver {
         BackgroundMerge { link: self.link_count, seq }
     }
 
+    /// Marks the latest change as pending, and acknowledges no later one before it. The sender
+    /// expects only large and dependent records to be late, and awaits the last of the others.
+    pub fn hold(&mut self, seq: u64) -> BackgroundMerge {
+        self.held.push(seq);
+        self.defer(seq)
+    }
+
     /// A pending change has been fully received, and its merge starts.
     pub fn begin_merge(&mut self) {
         self.merges_running += 1;
@@ -125,17 +134,24 @@ impl StreamReceiver {
         let mut logged: Vec<u64> = of_link.map(|change| change.seq).collect();
         logged.sort_unstable();
         self.pending.retain(|seq| logged.binary_search(seq).is_err());
+        self.held.retain(|seq| logged.binary_search(seq).is_err());
         self.needs_ack |= logged.last().is_some_and(|&last| self.received < last);
         !logged.is_empty()
     }
 
     /// The acknowledgement to send: a sequence number, and the pending changes that it excludes.
     pub fn ack(&self) -> (u64, PendingSeqs) {
-        (self.received, self.pending_up_to(self.received))
+        self.ack_up_to(self.received)
+    }
+
+    /// The same for when the changes up to `upto` will be logged.
+    pub fn ack_up_to(&self, upto: u64) -> (u64, PendingSeqs) {
+        let upto = self.held.first().map_or(upto, |&first| upto.min(first - 1));
+        (upto, self.pending_up_to(upto))
     }
 
     /// The pending changes up to `upto`.
-    pub fn pending_up_to(&self, upto: u64) -> PendingSeqs {
+    fn pending_up_to(&self, upto: u64) -> PendingSeqs {
         self.pending.iter().copied().take_while(|&seq| seq <= upto).collect()
     }
 
@@ -150,6 +166,16 @@ mod tests {
     use smallvec::smallvec;
 
     use super::*;
+
+    #[test]
+    fn no_acknowledgement_passes_a_held_change() {
+        let mut incoming = StreamReceiver::default();
+        let waiting = [incoming.defer(2), incoming.hold(4)];
+        incoming.on_logged(9);
+        assert_eq!(incoming.ack(), (3, PendingSeqs::from_slice(&[2])));
+        assert!(incoming.on_pending_logged(&waiting));
+        assert_eq!(incoming.ack(), (9, PendingSeqs::new()));
+    }
 
     const RUN: u64 = 3;
 

@@ -204,40 +204,86 @@ fn no_read_sees_a_part_of_an_mset() {
     });
 }
 
-/// The sessions lose their core in the middle of a batch, so they end in another order than their
-/// transfers have run.
+/// Reads all accounts at a replica during transfers. `rounds` has the commands that each writer
+/// sends before a transfer and within it, and how many such transfers are in its pipeline. The
+/// sessions lose their core in the middle of a batch, so they end in another order than they ran.
+fn assert_transfers_stay_whole(setup: &str, rounds: [(&str, &str, usize); 3]) {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"));
+    let accounts = &Vec::from_iter((0..ACCOUNTS).map(|nth| format!("account:{nth}")));
+    let (mut reader, is_over) = (cluster.client(3), &AtomicBool::new(false));
+    reader.run("READONLY").unwrap();
+    thread::sleep(Duration::from_secs(3));
+    assert_eq!(cluster.client(1).run(setup).unwrap().error_code(), None);
+    let (mget, mut seen) = (format!("MGET {}", accounts.join(" ")), BTreeSet::new());
+    let writers = [1, 1, 2].map(|node| cluster.client(node));
+    with_preemption(Duration::from_millis(5), || {
+        thread::scope(|scope| {
+            let _stop = StopOnDrop(is_over);
+            for (mut writer, (before, within, count)) in writers.into_iter().zip(rounds) {
+                let transfer = move |_| {
+                    let [from, to] = [(); 2].map(|()| &accounts[fastrand::usize(..ACCOUNTS)][..]);
+                    let [before, within] =
+                        [before, within].map(|it| it.split_whitespace().collect());
+                    [
+                        before,
+                        vec!["MULTI"],
+                        vec!["DECR", from],
+                        within,
+                        vec!["INCR", to],
+                        vec!["EXEC"],
+                    ]
+                };
+                scope.spawn(move || {
+                    while !is_over.load(Ordering::SeqCst) {
+                        let commands = (0..count).flat_map(transfer).filter(|it| !it.is_empty());
+                        let replies = writer.pipeline(commands).unwrap();
+                        assert!(replies.iter().all(|it| it.error_code().is_none()), "{replies:?}");
+                    }
+                });
+            }
+            for _ in 0..1_000 {
+                let Value::Array(all) = reader.run(&mget).unwrap() else { continue };
+                assert_eq!(all.iter().map(balance).sum::<i64>(), 0);
+                seen.insert(Vec::from_iter(all.iter().map(balance)));
+                thread::sleep(Duration::from_millis(1));
+            }
+        })
+    });
+    assert!(seen.len() > 20, "{} states", seen.len());
+}
+
+/// `count` words of `len` random letters.
+fn random_words(count: usize, len: usize) -> String {
+    let word = |_| String::from_iter((0..len).map(|_| fastrand::alphanumeric()));
+    Vec::from_iter((0..count).map(word)).join(" ")
+}
+
 #[test]
 fn transfers_of_interleaved_batches_reach_a_replica_in_order() {
+    simulate(|| assert_transfers_stay_whole("PING", [("", "", 8); 3]));
+}
+
+#[test]
+fn no_transfer_overtakes_one_with_a_long_string() {
     simulate(|| {
-        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"));
-        let accounts = &Vec::from_iter((0..ACCOUNTS).map(|nth| format!("account:{nth}")));
-        let (mut reader, is_over) = (cluster.client(3), &AtomicBool::new(false));
-        let transfer = |_| {
-            let [from, to] = [(); 2].map(|()| &accounts[fastrand::usize(..ACCOUNTS)][..]);
-            [vec!["MULTI"], vec!["DECR", from], vec!["INCR", to], vec!["EXEC"]]
-        };
-        reader.run("READONLY").unwrap();
-        thread::sleep(Duration::from_secs(3));
-        let (mget, mut seen) = (format!("MGET {}", accounts.join(" ")), BTreeSet::new());
-        let writers = [1, 1, 2].map(|node| cluster.client(node));
-        with_preemption(Duration::from_millis(5), || {
-            thread::scope(|scope| {
-                let _stop = StopOnDrop(is_over);
-                for mut writer in writers {
-                    scope.spawn(move || {
-                        while !is_over.load(Ordering::SeqCst) {
-                            writer.pipeline((0..8).flat_map(transfer)).unwrap();
-                        }
-                    });
-                }
-                for _ in 0..1_000 {
-                    let Value::Array(all) = reader.run(&mget).unwrap() else { continue };
-                    assert_eq!(all.iter().map(balance).sum::<i64>(), 0);
-                    seen.insert(Vec::from_iter(all.iter().map(balance)));
-                    thread::sleep(Duration::from_millis(1));
-                }
-            })
-        });
-        assert!(seen.len() > 20, "{} states", seen.len());
+        let set = format!("SET long {}", random_words(1, 100_000));
+        assert_transfers_stay_whole("PING", [("", &set, 1), ("", "", 4), ("", "", 4)]);
+    });
+}
+
+#[test]
+fn no_transfer_overtakes_one_that_is_merged_in_the_background() {
+    simulate(|| {
+        let fill = format!("SADD large {}", random_words(100, 1_000));
+        let copy = "COPY large copy REPLACE";
+        assert_transfers_stay_whole(&fill, [("", copy, 1), ("", "", 4), ("", "", 4)]);
+    });
+}
+
+#[test]
+fn no_transfer_overtakes_one_whose_patch_waits_for_its_base() {
+    simulate(|| {
+        let (set, patch) = (format!("SET long {}", random_words(1, 5_000)), "APPEND long x");
+        assert_transfers_stay_whole(&set, [("", patch, 2), (patch, "", 2), (patch, "", 2)]);
     });
 }

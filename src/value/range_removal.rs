@@ -102,6 +102,10 @@ impl RangeRemoval {
         Ok(RangeRemoval { seen, dot, n, kind, checksum, ranges })
     }
 
+    pub(super) fn has_base_in(&self, entry: &Entry) -> bool {
+        entry.collection(self.kind).is_some_and(|all| self.select(all).is_some())
+    }
+
     /// The ascending index ranges of the elements of `collection` to remove. `None` if those are
     /// not the ones that the author has removed.
     fn select(&self, collection: &Collection) -> Option<Vec<Range<usize>>> {

@@ -136,6 +136,16 @@ impl Record<'_> {
         }
     }
 
+    /// Whether this is a dependent record that cannot be merged into `entry`.
+    pub fn lacks_base_in(&self, entry: &Entry) -> bool {
+        self.is_missing_from(entry)
+            && match self {
+                Record::Patch(patch) => !patch.has_base_in(entry),
+                Record::RangeRemoval(removal) => !removal.has_base_in(entry),
+                _ => false,
+            }
+    }
+
     /// Precomputes the element digest of a large state, so that it need not be computed while
     /// merging under a lock.
     pub fn cache_digest(&mut self, seed: HashSeed, key_hash: u64) {

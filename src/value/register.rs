@@ -476,11 +476,15 @@ impl Register {
 
     /// Removes the sibling of the write `dot`, if that set a value, and returns the value.
     pub(super) fn take_value(&mut self, dot: Dot) -> Option<PackedBuf> {
-        let is_it = |sibling: &Sibling| sibling.dot == dot && sibling.base != CounterBase::Zero;
-        match self.siblings.remove(self.siblings.iter().position(is_it)?).base {
+        match self.siblings.remove(self.position_of_value(dot)?).base {
             CounterBase::Value(value) => Some(value),
             CounterBase::Zero => None,
         }
+    }
+
+    /// The index of the sibling whose value was written as `dot`.
+    pub(super) fn position_of_value(&self, dot: Dot) -> Option<usize> {
+        self.siblings.iter().position(|it| it.dot == dot && it.base != CounterBase::Zero)
     }
 
     /// Replaces [the single value](Self::as_single) by an edit of it, written as `dot`.

@@ -95,6 +95,10 @@ impl<'a> StringPatch<'a> {
         dot != self.base && (dot.actor != self.dot.actor || dot.hlc < self.dot.hlc)
     }
 
+    pub(super) fn has_base_in(&self, entry: &Entry) -> bool {
+        entry.string.position_of_value(self.base).is_some()
+    }
+
     /// Decodes a patch from all of `bytes`.
     pub(super) fn decode(bytes: &'a [u8]) -> Result<StringPatch<'a>, WireError> {
         const MALFORMED: WireError = WireError::Malformed("patch");

@@ -235,6 +235,8 @@ impl Deref for OutgoingByPeer {
 pub(crate) struct CommandRecords {
     pub(crate) bytes: BytesMut,
     pub(crate) ends: Vec<usize>,
+    /// Replaces `bytes` once the only record is [shared](CommandRecords::share_frame).
+    frame: Option<Bytes>,
     /// Whether one of them is a dependent record.
     pub(crate) has_dependent: bool,
     /// Whether the records come from a transaction, and so may belong to different vnodes.
@@ -247,12 +249,12 @@ impl CommandRecords {
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
-        (self.has_dependent, self.is_txn) = (false, false);
+        (self.frame, self.has_dependent, self.is_txn) = (None, false, false);
     }
 
     /// Clears the records if their buffer is too large to be reused, and frees it.
     pub(crate) fn free_if_large(&mut self) {
-        if self.bytes.capacity() > REUSED_SIZE_MAX {
+        if self.bytes.capacity() > REUSED_SIZE_MAX || self.frame.is_some() {
             self.clear();
             self.bytes = BytesMut::new();
         }
@@ -265,8 +267,23 @@ impl CommandRecords {
 
     /// Turns the only record into the frame that replicates it. It cannot be read here afterwards.
     pub(crate) fn take_frame(&mut self, vnode: VnodeId) -> Bytes {
-        let header = rep_header(vnode, self.bytes.len());
-        replace_prefix(std::mem::take(&mut self.bytes), 0, &header).freeze()
+        self.frame.take().unwrap_or_else(|| {
+            let header = rep_header(vnode, self.bytes.len());
+            replace_prefix(std::mem::take(&mut self.bytes), 0, &header).freeze()
+        })
+    }
+
+    /// The same, but the record stays. Returns it without the frame's header.
+    pub(crate) fn share_frame(&mut self, vnode: VnodeId) -> Bytes {
+        let (frame, size) = (self.take_frame(vnode), self.size());
+        let record = frame.slice(frame.len() - size..);
+        self.frame = Some(frame);
+        record
+    }
+
+    /// All records, one after the other.
+    pub(crate) fn contents(&self) -> &[u8] {
+        self.frame.as_ref().map_or(&self.bytes, |frame| &frame[frame.len() - self.size()..])
     }
 
     /// Ends a record: everything appended since the previous one.
@@ -297,7 +314,7 @@ impl CommandRecords {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         self.ends.iter().scan(0, |start, &end| {
-            let record = &self.bytes[*start..end];
+            let record = &self.contents()[*start..end];
             *start = end;
             Some(record)
         })

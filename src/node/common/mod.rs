@@ -25,6 +25,7 @@ pub(super) mod scatter_gather;
 pub mod script_cache;
 mod script_keys;
 pub(super) mod slab;
+pub(super) mod txn_keys;
 pub(super) mod unsent_txns;
 pub mod watched_keys;
 

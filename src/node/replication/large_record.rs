@@ -21,7 +21,7 @@ impl Replication {
     /// Adds to `out` the acknowledgement for `peer`, to be sent once its writes up to `upto` are in
     /// the WAL.
     pub(crate) fn acknowledge_to(&self, peer: MemberIndex, upto: u64, out: &mut OutgoingFrames) {
-        let except = self.peers[usize::from(peer)].incoming.lock().pending_up_to(upto);
+        let (upto, except) = self.peers[usize::from(peer)].incoming.lock().ack_up_to(upto);
         encode_ack(out, upto, &except);
     }
 
@@ -34,6 +34,11 @@ impl Replication {
     /// Registers write `number` of the stream of `peer` as a large record.
     pub(crate) fn begin_large_record(&self, peer: MemberIndex, number: u64) -> BackgroundMerge {
         self.peers[usize::from(peer)].incoming.lock().defer(number)
+    }
+
+    /// Registers write `number` of the stream of `peer` as waiting behind a transaction.
+    pub(crate) fn hold_record(&self, peer: MemberIndex, number: u64) -> BackgroundMerge {
+        self.peers[usize::from(peer)].incoming.lock().hold(number)
     }
 
     /// Records that a large record has fully arrived and is being merged.

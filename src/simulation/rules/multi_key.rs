@@ -90,6 +90,29 @@ fn crash_during_mset(cluster: &mut Cluster, missed: &[usize], value: &str) {
     cluster.kill(1);
 }
 
+/// The base is sent in parts on a slow link, and is lost with the coordinator.
+#[test]
+fn transaction_whose_base_never_arrives_leaves_no_part() {
+    simulate(|| {
+        let cluster = &mut start(3, (3, 1, 1), "");
+        let push = |count| {
+            (0..count).fold("RPUSH list".to_owned(), |all, _| all + " " + &random_text(1_000))
+        };
+        run(cluster, 1, &format!("KV.QUORUM W 3 {}", push(100)));
+        settle();
+        (2..=3).for_each(|node| cluster.throttle(node, 1_000_000));
+        run(cluster, 1, &push(5_000));
+        let txn = ["MULTI", "LTRIM list 200 -1", "INCR trims", "EXEC", "INCR trims", "SET later 1"];
+        cluster.client(1).pipeline(txn.map(|it| Vec::from_iter(it.split(' ')))).expect("replies");
+        thread::sleep(Duration::from_secs(2));
+        cluster.partition(&[1], &[2, 3]);
+        cluster.kill(1);
+        assert_eq!(run(cluster, 2, "EXISTS later"), Value::Integer(1));
+        assert_eq!(run(cluster, 2, "LLEN list"), Value::Integer(100));
+        assert_eq!(run(cluster, 2, "EXISTS trims"), Value::Integer(0));
+    });
+}
+
 /// The node that has the client dies while it forwards or replicates the write.
 #[test]
 fn mset_is_whole_or_absent_after_its_link_is_cut() {

@@ -163,14 +163,15 @@ impl QuorumCoordinator {
             Ok(key) => self.cluster.vnode_of(key),
             Err(_) => vnode,
         };
-        let is_large = records.bytes.len() > LARGE_RECORD_SIZE;
-        batch.added_size += if is_large { records.bytes.len() } else { 0 };
+        let size = records.contents().len();
+        let is_large = size > LARGE_RECORD_SIZE;
+        batch.added_size += if is_large { size } else { 0 };
         let can_share = is_large
-            && records.ends == [records.bytes.len()]
-            && (!is_txn(&records.bytes)
+            && records.ends == [size]
+            && (!is_txn(records.contents())
                 || self.cluster.peers().all(|peer| self.replication.has_txns(peer)));
         let shared = can_share
-            .then(|| records.take_frame(if is_here { vnode } else { home(&records.bytes) }));
+            .then(|| records.take_frame(if is_here { vnode } else { home(records.contents()) }));
         self.cluster.routes.recipients(replicas, fallbacks).for_each(
             |WriteRecipient { position: replica_index, peer, is_quorum_eligible }| {
                 let outgoing = outgoing.to(peer);

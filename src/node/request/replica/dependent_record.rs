@@ -1,18 +1,25 @@
 //! Replica side of dependent records: drives the [waiting records](super::waiting_records) of a
 //! link.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::common::batch::Batch;
 use crate::request::Executor;
+use kvorum_base::hash::HashSeed;
 use kvorum_base::id::MemberIndex;
+use kvorum_causality::watermark::Watermark;
 use kvorum_peer::message::Message;
 use kvorum_peer::outbox::Outbox;
 use kvorum_peer::stream_receiver::BackgroundMerge;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::task::spawn;
+use kvorum_runtime::task::{block_in_place, spawn};
 use kvorum_runtime::time::sleep;
+use kvorum_storage::store::txn::TxnGuard;
+use kvorum_value::entry::Entry;
+use kvorum_value::record::{decode_key, decode_with_seed, is_dependent, is_txn};
 
 use super::ReplicaReceiver;
 use super::large_record::PartialRecord;
@@ -35,8 +42,10 @@ impl ReplicaReceiver {
             return Vec::new();
         }
         let mut has_failed = false;
-        let done = waiting.retry(|vnode, bytes| {
-            let merged = self.merge_encoded(batch, vnode, bytes, None);
+        let done = waiting.retry(|vnode, bytes, may_wait| {
+            // A transaction's other records are due once the entries have arrived.
+            let as_direct = (!may_wait && is_txn(bytes)).then_some(Watermark::NONE);
+            let merged = self.merge_encoded(batch, vnode, bytes, as_direct.as_ref());
             has_failed |=
                 !merged.is_stored && !merged.lacks_base && self.accepts_changes_for(vnode);
             !merged.lacks_base
@@ -86,6 +95,37 @@ impl ReplicaReceiver {
             let _ = link.send(&Message::EntryRequest { id, key });
         }
     }
+}
+
+/// Whether one of the verified `records` of a transaction could not be merged. Changes nothing.
+#[cold]
+pub(super) fn is_any_base_missing(
+    txn: &mut TxnGuard<'_>,
+    seed: HashSeed,
+    records: &[&[u8]],
+) -> io::Result<bool> {
+    let mut by_key = BTreeMap::<_, Vec<&[u8]>>::new();
+    for bytes in records {
+        by_key.entry(decode_key(bytes).expect("it is verified")).or_default().push(bytes);
+    }
+    let decode = |bytes| decode_with_seed(bytes, seed).expect("it is verified").1;
+    for (key, records) in by_key {
+        // The key's later ones build on it.
+        let Some(first) = records.iter().position(|it| is_dependent(it)) else { continue };
+        let stored = |txn: &TxnGuard<'_>| txn.read(key).and_then(|keys| keys.entry(key));
+        let mut entry = match stored(txn) {
+            Some(entry) => entry,
+            None => {
+                block_in_place(|| txn.load(key))?;
+                stored(txn).unwrap_or_else(Entry::new)
+            }
+        };
+        records[..first].iter().for_each(|bytes| _ = decode(bytes).merge_into(&mut entry));
+        if decode(records[first]).lacks_base_in(&entry) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Requests the entries of records that have waited too long, and tells the peer that its writes

@@ -6,19 +6,23 @@
 //! ```
 //!
 //! Merges commute, so only the client that wrote the large record waits for it. No [GC
-//! watermark](kvorum_anti_entropy::gc_watermark) rises past it until it is stored.
+//! watermark](kvorum_anti_entropy::gc_watermark) rises past it until it is stored. A transaction
+//! arrives in one piece, and [holds](super::waiting_records) the later writes of its keys.
 
 use std::time::Duration;
 
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_causality::watermark::Watermark;
+use kvorum_peer::message::Message;
 use kvorum_peer::stream_receiver::BackgroundMerge;
 use kvorum_runtime::task::{spawn, spawn_blocking};
 use kvorum_runtime::time::timeout;
+use kvorum_value::record::{decode_txn, is_dependent, is_slow_to_merge};
 
 use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use super::merge::MergeResult;
+use crate::cluster::capabilities::Capability;
 use crate::request::Executor;
 
 /// Keepalive interval: a peer that receives nothing for longer may time the write out.
@@ -32,9 +36,34 @@ pub(crate) struct PartialRecord {
     pub(crate) vnode: VnodeId,
     pub(crate) size: usize,
     pub(crate) record: Vec<u8>,
+    /// Whether it is a transaction that holds later writes.
+    pub(crate) is_holding: bool,
 }
 
 impl ReplicaReceiver {
+    /// Takes write `number` of a live stream for a merge in the background, if it is a transaction
+    /// with a large collection. One of many small records would lock most vnodes anyway.
+    #[cold]
+    pub(crate) fn begin_large_txn(
+        &self,
+        (peer, number): (MemberIndex, u64),
+        vnode: VnodeId,
+        bytes: &[u8],
+        waiting: &SharedWaitingRecords,
+    ) -> Option<PartialRecord> {
+        let parts = decode_txn(bytes)?.ok()?;
+        let is_suitable = parts.iter().any(|part| is_slow_to_merge(part))
+            && !parts.iter().any(|part| is_dependent(part))
+            && self.replication.supports(peer, Capability::EarlyReplies);
+        if !is_suitable || !waiting.lock().begin_background_txn(bytes) {
+            return None;
+        }
+        self.begin_replicated(peer, vnode);
+        let position = self.replication.begin_large_record(peer, number);
+        let (size, record) = (bytes.len(), bytes.to_vec());
+        Some(PartialRecord { position, vnode, size, record, is_holding: true })
+    }
+
     /// Merges a fully received record from `peer`. `may_drop` is whether the peer knows that this
     /// node may store nothing. `propagate` is called if no other node will send the record to the
     /// other replicas.
@@ -46,10 +75,13 @@ impl ReplicaReceiver {
         propagate: impl FnOnce(VnodeId) + Send + 'static,
     ) {
         let Some(node) = self.executor.upgrade() else { return };
-        let PartialRecord { position, vnode, .. } = complete;
+        let PartialRecord { position, vnode, is_holding, .. } = complete;
+        if !is_holding && waiting.lock().must_hold(&complete.record) {
+            return self.add_waiting_record(peer, &waiting, &complete);
+        }
         node.replication.begin_large_merge(peer);
         spawn(async move {
-            let executor = node.clone();
+            let (executor, held) = (node.clone(), waiting.clone());
             let mut merged = spawn_blocking(move || {
                 let merged = executor.merge_and_commit(&complete);
                 if merged.lacks_base {
@@ -69,6 +101,10 @@ impl ReplicaReceiver {
             }
             let is_done = !merged.lacks_base && (merged.is_stored || may_drop);
             node.replication.end_large_merge(peer, position, is_done);
+            if is_done && is_holding && held.lock().end_background_txn() {
+                // The answer makes the link's reader retry the held records.
+                node.replication.outbox(peer).inspect(|link| _ = link.send(&Message::AckRequest));
+            }
             if !is_done && !merged.lacks_base {
                 // The record is resent on the next link.
                 node.replication.close_link(peer);

@@ -20,7 +20,7 @@ use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::record::{self, LARGE_RECORD_SIZE, Record};
 
 use super::ReplicaReceiver;
-use super::dependent_record::SharedWaitingRecords;
+use super::dependent_record::{SharedWaitingRecords, is_any_base_missing};
 use crate::request::offload::OFF_LOCK_ATTEMPTS;
 use crate::request::txn::{SHORT_COMMANDS_MAX, sorted_vnodes};
 
@@ -92,6 +92,10 @@ impl ReplicaReceiver {
         waiting: &SharedWaitingRecords,
     ) {
         self.begin_replicated(peer, vnode);
+        if waiting.lock().must_hold(bytes) {
+            let position = self.replication.hold_record(peer, number);
+            return waiting.lock().add(position, vnode, bytes, self.waiting_since(peer));
+        }
         let merged = self.merge_encoded(batch, vnode, bytes, None);
         if !merged.is_stored {
             self.on_unstored((peer, number), vnode, bytes, merged, waiting);
@@ -120,14 +124,16 @@ impl ReplicaReceiver {
     ) {
         if merged.lacks_base {
             let position = self.replication.begin_large_record(peer, number);
-            // Its base may be on its way from a third region.
-            let since =
-                MonotonicMs(self.cluster.monotonic_now().0 + self.replication.round_trip_ms(peer));
-            waiting.lock().add(position, vnode, bytes, since);
+            waiting.lock().add(position, vnode, bytes, self.waiting_since(peer));
         } else if self.accepts_changes_for(vnode) {
             self.replication.begin_large_record(peer, number);
             self.replication.close_link(peer);
         }
+    }
+
+    /// When the wait of a record starts to count. Its base may be on its way from a third region.
+    fn waiting_since(&self, peer: MemberIndex) -> MonotonicMs {
+        MonotonicMs(self.cluster.monotonic_now().0 + self.replication.round_trip_ms(peer))
     }
 
     /// If not, this node is not quorum-eligible and recovers the vnode later: its WAL is failing,
@@ -152,7 +158,8 @@ impl ReplicaReceiver {
         merged
     }
 
-    /// Without `peer_watermark` the orphan check, which takes two locks, is skipped.
+    /// A record from a stream has no `peer_watermark`. Then the orphan check, which takes two
+    /// locks, is skipped, and nothing is merged of a transaction that has to wait.
     pub(super) fn merge_encoded(
         &self,
         batch: &mut Batch,
@@ -179,7 +186,12 @@ impl ReplicaReceiver {
     ) -> MergeResult {
         let seed = self.engine.store.seed();
         if let Some(parts) = record::decode_txn(bytes) {
-            return self.merge_txn(batch, vnode, &parts.unwrap_or_default());
+            return self.merge_txn(
+                batch,
+                vnode,
+                &parts.unwrap_or_default(),
+                peer_watermark.is_none(),
+            );
         }
         match record::decode_with_seed(bytes, seed) {
             Ok((key, mut record)) if record.verify() => {
@@ -229,7 +241,13 @@ impl ReplicaReceiver {
     }
 
     /// Merges the records of a transaction.
-    fn merge_txn(&self, batch: &mut Batch, vnode: VnodeId, parts: &[&[u8]]) -> MergeResult {
+    fn merge_txn(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        parts: &[&[u8]],
+        may_wait: bool,
+    ) -> MergeResult {
         let seed = self.engine.store.seed();
         // Decoded, the short records of a long transaction would take many times their size.
         let is_kept = |bytes: &[u8]| {
@@ -262,7 +280,17 @@ impl ReplicaReceiver {
             let vnode = self.cluster.vnode_of(key);
             IncomingRecord { vnode, key, record, bytes }
         });
-        let merged = self.merge_all(batch, &all.collect::<Vec<_>>(), &Watermark::NONE);
+        let all = Vec::from_iter(all);
+        if may_wait && parts.iter().any(|it| record::is_dependent(it)) {
+            let vnodes = sorted_vnodes(all.iter().map(|one| one.vnode));
+            let _one = self.local.lock_exclusive_if_multi(&vnodes);
+            let check = |txn: &mut TxnGuard<'_>| is_any_base_missing(txn, seed, parts);
+            // The merge reports an unreadable key.
+            if self.engine.store.txn(&vnodes, batch.now, check).unwrap_or(false) {
+                return MergeResult::of(MergeOutcome::LacksBase);
+            }
+        }
+        let merged = self.merge_all(batch, &all, &Watermark::NONE);
         MergeResult { is_new_txn: merged == MergeOutcome::Changed, ..MergeResult::of(merged) }
     }
 

@@ -22,7 +22,7 @@ use kvorum_peer::message::Message;
 use kvorum_runtime::lock::{Condvar, Mutex, RwLock};
 use kvorum_runtime::task::{block_in_place, spawn_blocking, worker_count};
 use kvorum_runtime::time::Instant;
-use kvorum_value::record::{decode_key, decode_txn};
+use kvorum_value::record::{decode_key, decode_txn, is_dependent};
 
 use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
@@ -165,6 +165,9 @@ impl ReplicaReceiver {
         writes: &[(Message<'_>, u64)],
         waiting: &SharedWaitingRecords,
     ) -> bool {
+        if waiting.lock().has_txns() {
+            return false;
+        }
         let Some((plan, threads)) = self.plan_merges(writes) else { return false };
         let unread = self.has_replica_reads.try_read().filter(|is_set| !**is_set);
         let (Some(_unread), Some(executor)) = (unread, self.executor.upgrade()) else {
@@ -213,6 +216,10 @@ impl ReplicaReceiver {
             let &Message::Rep { vnode, record } = message else { return None };
             let mut vnodes: SmallVec<[VnodeId; 8]> = smallvec![vnode];
             for part in decode_txn(record).transpose().ok()?.unwrap_or_default() {
+                // The transaction may have to wait, and later writes behind it.
+                if is_dependent(part) {
+                    return None;
+                }
                 vnodes.push(self.cluster.vnode_of(decode_key(part).ok()?));
             }
             (record.len() <= RECORD_SIZE_MAX).then(|| plan.add(*number, &vnodes, record))??;

@@ -9,6 +9,9 @@
 //! Usually the record has only overtaken an earlier one. Otherwise this node has missed a write, or
 //! has a concurrent one.
 //!
+//! A transaction waits as a whole. Later records on its keys are *held* behind it, as they are
+//! behind one that is merged in the background: each would show a part of its effect.
+//!
 //! Invariant: a record is acknowledged only after it has been merged, or after its author has sent
 //! all that it stores of the key.
 
@@ -18,6 +21,8 @@ use kvorum_base::id::VnodeId;
 use kvorum_base::time::MonotonicMs;
 use kvorum_peer::stream_receiver::BackgroundMerge;
 use kvorum_value::record::{decode_key, dependent_records};
+
+use crate::common::txn_keys::TxnKeys;
 
 /// How long a record waits for an earlier one before the whole entry is requested.
 pub(crate) const WAIT_MS: u64 = 100;
@@ -39,6 +44,9 @@ struct WaitingRecord {
 #[derive(Debug, Default)]
 pub(crate) struct WaitingRecords {
     records: Vec<WaitingRecord>,
+    /// The keys of the transactions among them, and of those in the background.
+    txn_keys: TxnKeys,
+    txns_in_background: usize,
     /// The last request, and the last one that was answered.
     requested: u64,
     answered: u64,
@@ -53,6 +61,37 @@ impl WaitingRecords {
         self.records.is_empty()
     }
 
+    /// Whether a transaction is not merged yet.
+    pub(crate) fn has_txns(&self) -> bool {
+        !self.txn_keys.is_empty()
+    }
+
+    /// Whether the record or transaction `bytes` must wait behind a transaction.
+    #[inline]
+    pub(crate) fn must_hold(&self, bytes: &[u8]) -> bool {
+        self.has_txns() && self.txn_keys.is_changed_by(bytes)
+    }
+
+    /// Registers `txn` for a merge in the background. Refuses if it is held, or would prolong the
+    /// wait of other records.
+    pub(crate) fn begin_background_txn(&mut self, txn: &[u8]) -> bool {
+        let may_begin = self.is_empty() && !self.must_hold(txn);
+        if may_begin {
+            self.txn_keys.add_independent(txn);
+            self.txns_in_background += 1;
+        }
+        may_begin
+    }
+
+    /// Records that such a transaction is merged. Returns whether records are to be retried.
+    pub(crate) fn end_background_txn(&mut self) -> bool {
+        self.txns_in_background -= 1;
+        if self.txns_in_background == 0 && self.is_empty() {
+            self.txn_keys = TxnKeys::default();
+        }
+        !self.is_empty()
+    }
+
     /// Adds the record or transaction `bytes`, at `position` in the peer's stream.
     pub(crate) fn add(
         &mut self,
@@ -61,23 +100,33 @@ impl WaitingRecords {
         bytes: &[u8],
         since: MonotonicMs,
     ) {
+        self.txn_keys.add_independent(bytes);
         let bytes = bytes.to_vec();
         self.records.push(WaitingRecord { position, vnode, bytes, since, request: None });
     }
 
-    /// Retries the records with `merge`, which returns whether one no longer waits. Returns those
-    /// that are done, to be acknowledged once the WAL has what was merged.
+    /// Retries the records with `merge`, which is passed whether one may go on waiting, and returns
+    /// whether it is merged. Returns those that are done, to be acknowledged once the WAL has what
+    /// was merged.
     pub(crate) fn retry(
         &mut self,
-        mut merge: impl FnMut(VnodeId, &[u8]) -> bool,
+        mut merge: impl FnMut(VnodeId, &[u8], bool) -> bool,
     ) -> Vec<BackgroundMerge> {
         let mut done = Vec::new();
+        if self.txns_in_background > 0 {
+            return done;
+        }
         loop {
             let before = done.len();
+            self.txn_keys = TxnKeys::default();
             self.records.retain(|record| {
                 let is_answered = record.request.is_some_and(|request| request <= self.answered);
-                let is_done = merge(record.vnode, &record.bytes) || is_answered;
-                done.extend(is_done.then_some(record.position));
+                let is_done = !self.txn_keys.is_changed_by(&record.bytes)
+                    && (merge(record.vnode, &record.bytes, !is_answered) || is_answered);
+                match is_done {
+                    true => done.push(record.position),
+                    false => self.txn_keys.add_independent(&record.bytes),
+                }
                 !is_done
             });
             if done.len() == before {
@@ -89,7 +138,8 @@ impl WaitingRecords {
     /// The id of a new request and the keys that it asks for, if one is due. One is open at a time.
     pub(crate) fn take_due(&mut self, now: MonotonicMs) -> Option<(u64, Vec<Vec<u8>>)> {
         let is_overdue = now.since(self.records.first()?.since) >= WAIT_MS;
-        if self.answered < self.requested || !is_overdue && self.records.len() <= WAITING_MAX {
+        let is_busy = self.answered < self.requested || self.txns_in_background > 0;
+        if is_busy || !is_overdue && self.records.len() <= WAITING_MAX {
             return None;
         }
         let mut keys = BTreeSet::new();
@@ -129,7 +179,9 @@ impl WaitingRecords {
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
     use kvorum_peer::stream_receiver::StreamReceiver;
+    use kvorum_value::record::encode_txn;
 
     use super::*;
 
@@ -144,15 +196,34 @@ mod tests {
         let (third, second) = (stream.defer(1), stream.defer(2));
         waiting.add(third, VnodeId(3), &patch(b'k'), MonotonicMs(0));
         waiting.add(second, VnodeId(2), &patch(b'k'), MonotonicMs(0));
-        assert_eq!(waiting.retry(|_, _| false), []);
+        assert_eq!(waiting.retry(|_, _, _| false), []);
         assert_eq!(waiting.take_due(MonotonicMs(WAIT_MS - 1)), None);
         let mut merged = 1;
-        let in_order = |write: VnodeId, _: &[u8]| {
+        let in_order = |write: VnodeId, _: &[u8], _| {
             merged += u16::from(write.0 == merged + 1);
             write.0 == merged
         };
         assert_eq!(waiting.retry(in_order), [second, third]);
         assert_eq!(waiting.take_due(MonotonicMs(WAIT_MS)), None);
+    }
+
+    #[test]
+    fn transaction_in_the_background_holds_the_writes_that_build_on_it() {
+        let (mut stream, mut waiting) = (StreamReceiver::default(), WaitingRecords::default());
+        let [ab, bc] = [b"ab", b"bc"].map(|keys| {
+            let (mut txn, records) = (BytesMut::new(), keys.map(|key| [0, 1, key]));
+            encode_txn(&mut txn, records.iter().map(|it| &it[..]));
+            txn
+        });
+        assert!(waiting.begin_background_txn(&ab) && !waiting.begin_background_txn(&bc));
+        assert!(waiting.must_hold(&bc) && !waiting.must_hold(&patch(b'c')));
+        let position = stream.hold(2);
+        waiting.add(position, VnodeId(0), &bc, MonotonicMs(0));
+        assert!(waiting.must_hold(&patch(b'c')));
+        assert_eq!(waiting.retry(|_, _, _| true), []);
+        assert!(waiting.end_background_txn());
+        assert_eq!(waiting.retry(|_, _, _| true), [position]);
+        assert!(!waiting.has_txns());
     }
 
     #[test]
@@ -165,8 +236,8 @@ mod tests {
         waiting.add(positions[2], VnodeId(0), &patch(b'b'), MonotonicMs(WAIT_MS));
         assert_eq!(waiting.take_due(MonotonicMs(9 * WAIT_MS)), None);
         waiting.on_answered(7);
-        assert_eq!(waiting.retry(|_, _| false), positions[..2]);
+        assert_eq!(waiting.retry(|_, _, _| false), positions[..2]);
         assert_eq!(waiting.take_due(MonotonicMs(9 * WAIT_MS)), Some((2, vec![b"b".to_vec()])));
-        assert_eq!(waiting.retry(|_, _| false), []);
+        assert_eq!(waiting.retry(|_, _, _| false), []);
     }
 }
