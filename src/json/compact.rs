@@ -5,7 +5,7 @@
 //! They also rewrite each scalar that is not plainly in its stored form.
 
 use crate::error::JsonError;
-use crate::limits::{VALUES_MAX, descend};
+use crate::limits::{DOCUMENT_SIZE_MAX, ValueCount, descend};
 use crate::parse::parse_json;
 use crate::print::document_text;
 
@@ -19,16 +19,15 @@ pub(crate) fn reprint(text: &[u8]) -> Result<Vec<u8>, JsonError> {
 }
 
 pub(crate) fn compact_in_one_pass(text: &[u8]) -> Option<Vec<u8>> {
-    // A shorter text cannot exceed the limits of size, even if its numbers grow fivefold.
-    if text.len() > VALUES_MAX || str::from_utf8(text).is_err() {
+    if text.len() > DOCUMENT_SIZE_MAX || str::from_utf8(text).is_err() {
         return None;
     }
-    let out = Vec::with_capacity(text.len());
-    let mut pass = TextCompactor { text, at: 0, copied: 0, out, names: Vec::new() };
+    let (out, count) = (Vec::with_capacity(text.len()), ValueCount::default());
+    let mut pass = TextCompactor { text, at: 0, copied: 0, out, count, names: Vec::new() };
     pass.value(0)?;
     let is_at_end = pass.peek().is_none();
     pass.replace_from(pass.at, &[]);
-    is_at_end.then_some(pass.out)
+    (is_at_end && pass.out.len() <= DOCUMENT_SIZE_MAX).then_some(pass.out)
 }
 
 struct TextCompactor<'a> {
@@ -37,6 +36,7 @@ struct TextCompactor<'a> {
     /// The text before this is in `out`.
     copied: usize,
     out: Vec<u8>,
+    count: ValueCount,
     /// The names in all open objects.
     names: Vec<&'a [u8]>,
 }
@@ -114,6 +114,7 @@ impl<'a> TextCompactor<'a> {
                 self.string()?.then(|| self.names.push(&self.text[start..self.at]))?;
                 self.accept(b':')?;
             }
+            self.count.add(1).ok()?;
             self.value(depth)?;
             has_more = self.accept(b',').is_some();
         }

@@ -12,6 +12,8 @@ pub(crate) const DOCUMENT_SIZE_MAX: usize = 64 << 20;
 /// Values in a document. Each takes 32 bytes or more while it is parsed, however short its text.
 pub(crate) const VALUES_MAX: usize = 8_000_000;
 
+const UNTRIMMED_VALUES_MAX: usize = 100_000;
+
 /// Nested arrays and objects.
 pub(crate) const DEPTH_MAX: usize = 128;
 
@@ -36,22 +38,27 @@ const BYTES_PER_STEP: usize = 16;
 /// The steps that a request may still take. A step is about the visit of one value. The budget
 /// grows with the input, so it allows a few passes over any document, but not `$..*..*..*`.
 #[derive(Debug)]
-pub struct WorkBudget(Cell<usize>);
+pub struct WorkBudget {
+    granted: Cell<usize>,
+    left: Cell<usize>,
+}
 
 impl Default for WorkBudget {
     fn default() -> WorkBudget {
-        WorkBudget(Cell::new(BASE_STEPS))
+        WorkBudget { granted: Cell::new(BASE_STEPS), left: Cell::new(BASE_STEPS) }
     }
 }
 
 impl WorkBudget {
     /// Adds the allowance for `size` bytes of JSON.
     pub fn allow_input(&self, size: usize) {
-        self.0.set(STEPS_MAX.min(self.0.get() + size * STEPS_PER_INPUT_BYTE));
+        let added = (size * STEPS_PER_INPUT_BYTE).min(STEPS_MAX - self.granted.get());
+        self.granted.set(self.granted.get() + added);
+        self.left.set(self.left.get() + added);
     }
 
     pub(crate) fn spend(&self, steps: usize) -> Result<(), JsonError> {
-        self.0.set(self.0.get().checked_sub(steps).ok_or(JsonError::TooMuchWork)?);
+        self.left.set(self.left.get().checked_sub(steps).ok_or(JsonError::TooMuchWork)?);
         Ok(())
     }
 
@@ -110,6 +117,15 @@ impl Extent {
 pub(crate) struct ValueCount(Cell<usize>);
 
 impl ValueCount {
+    /// Frees the spare capacity in a large document, where it would be most of the tree.
+    #[inline]
+    pub(crate) fn trim<T>(&self, mut children: Vec<T>) -> Vec<T> {
+        if self.0.get() > UNTRIMMED_VALUES_MAX {
+            children.shrink_to_fit();
+        }
+        children
+    }
+
     #[inline]
     pub(crate) fn add(&self, count: usize) -> Result<(), JsonError> {
         self.0.set(self.0.get() + count);

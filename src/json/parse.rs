@@ -104,7 +104,7 @@ impl<'a> Visitor<'a> for TreeBuilder<'_> {
         if let Some(precision) = self.precision {
             precision.round_array(&mut items).map_err(Error::custom)?;
         }
-        Ok(Json::Array(items))
+        Ok(Json::Array(self.count.trim(items)))
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut input: A) -> Result<Json<'a>, A::Error> {
@@ -113,6 +113,6 @@ impl<'a> Visitor<'a> for TreeBuilder<'_> {
             self.count.add(1).map_err(Error::custom)?;
             members.push((name, input.next_value_seed(inner)?));
         }
-        Ok(Json::object(members))
+        Ok(Json::object(self.count.trim(members)))
     }
 }

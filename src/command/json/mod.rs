@@ -33,6 +33,10 @@ pub const MODULE_NAME: &str = "ReJSON";
 /// The version of that module whose replies they give.
 pub const MODULE_VERSION: i64 = 80_800;
 
+/// Bytes of the documents that one command reads, and of those that it writes. A short request
+/// could otherwise take any time and memory, and exceed what is replicated in one piece.
+const TOTAL_SIZE_MAX: usize = 192 << 20;
+
 /// Runs the body of a command. An error replaces the part of the reply that it has written.
 fn run<'a, 'r>(
     call: &mut CommandContext<'a, 'r>,
@@ -51,6 +55,14 @@ fn load(call: &CommandContext<'_, '_>, key: &[u8]) -> DocumentResult<Option<Vec<
     let Some(view) = call.views.view(key) else { return Ok(None) };
     let elements = view.collection(ValueKind::Json).map_err(|_| WRONG_TYPE)?;
     Ok(Some(elements.get(DOCUMENT_NAME).map_or_else(Vec::new, |it| it.value.into_owned())))
+}
+
+/// Adds the size of `text` to a command's `total`.
+fn count_size(total: &mut usize, text: Vec<u8>) -> DocumentResult<Vec<u8>> {
+    const TOO_LARGE: DocumentError =
+        DocumentError::fixed("ERR the documents of one command may have at most 192 MB together");
+    *total += text.len();
+    (*total <= TOTAL_SIZE_MAX).then_some(text).ok_or(TOO_LARGE)
 }
 
 /// Parses a document or an argument, which adds to the budget.

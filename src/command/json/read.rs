@@ -14,7 +14,9 @@ use kvorum_resp::reply::{Protocol, Reply};
 use super::error::{
     DocumentError, DocumentResult, EXPECTED_STRING, NO_ARRAY, NO_KEY, NO_OBJECT, NO_PATH,
 };
-use super::{integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run};
+use super::{
+    count_size, integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run,
+};
 use crate::spec::CommandContext;
 use crate::spec::error::CommandError;
 use crate::spec::parse::is_keyword;
@@ -93,14 +95,16 @@ pub(super) fn mget(call: &mut CommandContext<'_, '_>) {
         let last = call.args.len() - 1;
         let path = path_at(call.args, last, budget)?;
         // Every key is read, so that the cold ones are loaded together.
-        call.reply.array(last - 1);
+        let (mut texts, mut read_size, mut reply_size) = (Vec::new(), 0, 0);
         for key in &call.args[1..last] {
-            let text = match load(call, key) {
-                Ok(Some(text)) if !text.is_empty() => {
-                    text_at(text, &path, Spacing::default(), budget)?
-                }
-                _ => None,
-            };
+            let text = load(call, key).ok().flatten().filter(|text| !text.is_empty());
+            texts.push(text.map(|text| count_size(&mut read_size, text)).transpose()?);
+        }
+        call.reply.array(texts.len());
+        for text in texts {
+            let found = text.map(|text| text_at(text, &path, Spacing::default(), budget));
+            let found = found.transpose()?.flatten();
+            let text = found.map(|text| count_size(&mut reply_size, text)).transpose()?;
             reply_or_null(call.reply, text.as_deref(), Reply::bulk);
         }
         Ok(())

@@ -26,6 +26,7 @@ fn request_beyond_a_limit_is_refused_and_changes_nothing() {
         (&deep, format!("GET k {}", ".a".repeat(40_000)), "too long"),
         (&wide, "GET k $[?($==$)]".to_owned(), WORK),
         (&wide, format!("SET k $[*] {long}"), "at most 64 MB"),
+        (&in_array, format!("MGET {}$[1]", "k ".repeat(1_500)), "at most 192 MB"),
         (&in_array, format!("RESP k {repeated}"), WORK),
         (&in_array, format!("STRAPPEND k {repeated} {long}"), "at most 64 MB"),
         (&in_array, "GET k $[?@=~'x{500}y']".to_owned(), WORK),
@@ -40,6 +41,18 @@ fn request_beyond_a_limit_is_refused_and_changes_nothing() {
         assert!(reply.starts_with('-') && reply.contains(error), "{request:.40}: {reply:.99}");
         assert!(run("GET k") == before, "{request:.40}");
     }
+}
+
+#[test]
+fn short_mset_of_too_many_large_documents_is_refused() {
+    let (mut model, mut mset) = (Model::new(), "JSON.MSET".to_owned());
+    model.run(&words(&format!("JSON.SET k $ [0,\"{}\"]", "x".repeat(1 << 20))));
+    for nth in 0..192 {
+        model.run(&words(&format!("COPY k {nth}")));
+        mset += &format!(" {nth} [0] 1");
+    }
+    assert!(model.run(&words(&mset)).starts_with(b"-ERR the documents of one command"));
+    assert_eq!(&model.run(&words("JSON.GET 0 [0]"))[..], b"$1\r\n0\r\n");
 }
 
 #[test]

@@ -19,7 +19,9 @@ use kvorum_value::view::ValueKind;
 
 use super::error::{DocumentError, DocumentResult, EXPECTED_STRING, NO_ARRAY, NO_KEY, WRONG_TYPE};
 use super::read::text_of;
-use super::{integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run};
+use super::{
+    count_size, integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run,
+};
 use crate::spec::CommandContext;
 use crate::spec::error::CommandError;
 use crate::spec::event::{KeyEvent, KeyEvents};
@@ -168,15 +170,17 @@ pub(super) fn mset(call: &mut CommandContext<'_, '_>) {
             return Err(CommandError::Arity("json.mset").into());
         }
         let (mut documents, mut writes) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let (mut read_size, mut written_size) = (0, 0);
         for write in call.args[1..].chunks(3) {
             if !writes.contains_key(write[0]) {
-                documents.push((write[0], load(call, write[0])?));
+                let old = load(call, write[0])?.map(|text| count_size(&mut read_size, text));
+                documents.push((write[0], old.transpose()?));
             }
             writes.entry(write[0]).or_default().push(write);
         }
         for (key, old) in documents {
             if let Some(new) = set_all(old.as_deref(), &writes[key], budget)? {
-                store(call, key, new, events!("json.mset"));
+                store(call, key, count_size(&mut written_size, new)?, events!("json.mset"));
             }
         }
         call.reply.ok();
