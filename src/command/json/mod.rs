@@ -58,11 +58,11 @@ fn load(call: &CommandContext<'_, '_>, key: &[u8]) -> DocumentResult<Option<Vec<
 }
 
 /// Adds the size of `text` to a command's `total`.
-fn count_size(total: &mut usize, text: Vec<u8>) -> DocumentResult<Vec<u8>> {
+fn add_size(total: &mut usize, text: Option<&[u8]>) -> DocumentResult<()> {
     const TOO_LARGE: DocumentError =
         DocumentError::fixed("ERR the documents of one command may have at most 192 MB together");
-    *total += text.len();
-    (*total <= TOTAL_SIZE_MAX).then_some(text).ok_or(TOO_LARGE)
+    *total += text.map_or(0, <[u8]>::len);
+    (*total <= TOTAL_SIZE_MAX).then_some(()).ok_or(TOO_LARGE)
 }
 
 /// Parses a document or an argument, which adds to the budget.

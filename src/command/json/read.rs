@@ -1,6 +1,6 @@
 //! The JSON commands that change nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_json::edit::nearest_position;
 use kvorum_json::error::JsonError;
@@ -15,7 +15,7 @@ use super::error::{
     DocumentError, DocumentResult, EXPECTED_STRING, NO_ARRAY, NO_KEY, NO_OBJECT, NO_PATH,
 };
 use super::{
-    count_size, integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run,
+    add_size, integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run,
 };
 use crate::spec::CommandContext;
 use crate::spec::error::CommandError;
@@ -95,18 +95,21 @@ pub(super) fn mget(call: &mut CommandContext<'_, '_>) {
         let last = call.args.len() - 1;
         let path = path_at(call.args, last, budget)?;
         // Every key is read, so that the cold ones are loaded together.
-        let (mut texts, mut read_size, mut reply_size) = (Vec::new(), 0, 0);
-        for key in &call.args[1..last] {
+        let (keys, mut texts, mut read_size) = (&call.args[1..last], BTreeMap::new(), 0);
+        for key in BTreeSet::from_iter(keys) {
             let text = load(call, key).ok().flatten().filter(|text| !text.is_empty());
-            texts.push(text.map(|text| count_size(&mut read_size, text)).transpose()?);
+            add_size(&mut read_size, text.as_deref())?;
+            texts.insert(key, text);
         }
-        call.reply.array(texts.len());
-        for text in texts {
-            let found = text.map(|text| text_at(text, &path, Spacing::default(), budget));
-            let found = found.transpose()?.flatten();
-            let text = found.map(|text| count_size(&mut reply_size, text)).transpose()?;
-            reply_or_null(call.reply, text.as_deref(), Reply::bulk);
+        let (mut found_size, mut reply_size) = (0, 0);
+        for text in texts.values_mut() {
+            let found = text.take().map(|text| text_at(text, &path, Spacing::default(), budget));
+            *text = found.transpose()?.flatten();
+            add_size(&mut found_size, text.as_deref())?;
         }
+        keys.iter().try_for_each(|key| add_size(&mut reply_size, texts[key].as_deref()))?;
+        call.reply.array(keys.len());
+        keys.iter().for_each(|key| reply_or_null(call.reply, texts[key].as_deref(), Reply::bulk));
         Ok(())
     });
 }

@@ -26,7 +26,7 @@ fn request_beyond_a_limit_is_refused_and_changes_nothing() {
         (&deep, format!("GET k {}", ".a".repeat(40_000)), "too long"),
         (&wide, "GET k $[?($==$)]".to_owned(), WORK),
         (&wide, format!("SET k $[*] {long}"), "at most 64 MB"),
-        (&in_array, format!("MGET {}$[1]", "k ".repeat(1_500)), "at most 192 MB"),
+        (&in_array, format!("MGET {}$", "k ".repeat(1_500)), "at most 192 MB"),
         (&in_array, format!("RESP k {repeated}"), WORK),
         (&in_array, format!("STRAPPEND k {repeated} {long}"), "at most 64 MB"),
         (&in_array, "GET k $[?@=~'x{500}y']".to_owned(), WORK),
@@ -53,6 +53,14 @@ fn short_mset_of_too_many_large_documents_is_refused() {
     }
     assert!(model.run(&words(&mset)).starts_with(b"-ERR the documents of one command"));
     assert_eq!(&model.run(&words("JSON.GET 0 [0]"))[..], b"$1\r\n0\r\n");
+}
+
+#[test]
+fn mset_adds_many_members_to_a_large_object() {
+    let members = Vec::from_iter((0..10_000).map(|nth| format!("\"{nth}\":0"))).join(",");
+    let (mut model, writes) = (Model::new(), (0..1_000).map(|nth| format!(" k $.new{nth} 1")));
+    model.run(&words(&format!("JSON.SET k $ {{{members}}}")));
+    assert_eq!(model.run(&words(&format!("JSON.MSET{}", String::from_iter(writes)))), b"+OK\r\n");
 }
 
 #[test]

@@ -20,7 +20,7 @@ use kvorum_value::view::ValueKind;
 use super::error::{DocumentError, DocumentResult, EXPECTED_STRING, NO_ARRAY, NO_KEY, WRONG_TYPE};
 use super::read::text_of;
 use super::{
-    count_size, integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run,
+    add_size, integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run,
 };
 use crate::spec::CommandContext;
 use crate::spec::error::CommandError;
@@ -173,14 +173,16 @@ pub(super) fn mset(call: &mut CommandContext<'_, '_>) {
         let (mut read_size, mut written_size) = (0, 0);
         for write in call.args[1..].chunks(3) {
             if !writes.contains_key(write[0]) {
-                let old = load(call, write[0])?.map(|text| count_size(&mut read_size, text));
-                documents.push((write[0], old.transpose()?));
+                let old = load(call, write[0])?;
+                add_size(&mut read_size, old.as_deref())?;
+                documents.push((write[0], old));
             }
             writes.entry(write[0]).or_default().push(write);
         }
         for (key, old) in documents {
             if let Some(new) = set_all(old.as_deref(), &writes[key], budget)? {
-                store(call, key, count_size(&mut written_size, new)?, events!("json.mset"));
+                add_size(&mut written_size, Some(&new))?;
+                store(call, key, new, events!("json.mset"));
             }
         }
         call.reply.ok();
@@ -203,6 +205,8 @@ fn set_all(
         if old.is_none() && !path.is_root() {
             return Err(NOT_AT_ROOT);
         }
+        // Each write may search as much as a JSON.SET would.
+        budget.allow_input(old.map_or(0, <[u8]>::len));
         editor.check_put(&path)?;
         paths.push(path);
     }
