@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use kvorum_base::hash::IdentityHasher;
+use kvorum_base::hash::{HashSeed, IdentityHasher, PrehashedMap};
 use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_runtime::lock::{Mutex, RwLock};
 use kvorum_script::source::{ScriptSha, ScriptSource};
@@ -39,6 +39,8 @@ const EVICTABLE_MAX: usize = 500;
 #[derive(Debug, Default)]
 struct ScriptTable {
     by_digest: HashMap<ScriptSha, CachedScript, BuildHasherDefault<IdentityHasher>>,
+    /// Saves EVAL the SHA-1 of its text. After a collision, one of the scripts is missing here.
+    by_text: PrehashedMap<ScriptSha>,
     /// The scripts that are not pinned, next to be evicted first, with the `clock` at which each
     /// was queued.
     evictable: VecDeque<(ScriptSha, u64)>,
@@ -53,11 +55,25 @@ struct CachedScript {
     used_at: AtomicU64,
 }
 
+fn text_hash(text: &[u8]) -> u64 {
+    HashSeed(0).hash_key(text)
+}
+
 impl ScriptTable {
+    /// Finds a script, and records its use.
+    fn get(&self, digest: &ScriptSha) -> Option<&ScriptSource> {
+        let CachedScript { source, used_at } = self.by_digest.get(digest)?;
+        if used_at.load(Ordering::Relaxed) != self.clock {
+            used_at.store(self.clock, Ordering::Relaxed);
+        }
+        Some(source)
+    }
+
     /// Adds a script, and returns whether it is new.
     fn insert(&mut self, source: &ScriptSource) -> bool {
         self.clock += 1;
         let cached = CachedScript { source: source.clone(), used_at: AtomicU64::new(self.clock) };
+        self.by_text.insert(text_hash(&source.text), source.digest);
         self.by_digest.insert(source.digest, cached).is_none()
     }
 
@@ -68,8 +84,8 @@ impl ScriptTable {
         {
             if self.by_digest[&digest].used_at.load(Ordering::Relaxed) > queued_at {
                 self.evictable.push_back((digest, self.clock));
-            } else {
-                self.by_digest.remove(&digest);
+            } else if let Some(evicted) = self.by_digest.remove(&digest) {
+                self.by_text.remove(&text_hash(&evicted.source.text));
                 self.evicted += 1;
             }
         }
@@ -102,7 +118,7 @@ impl ScriptCache {
     /// # Errors
     /// Its shebang line is invalid; the text of the error reply.
     pub fn load(&self, text: &[u8]) -> Result<ScriptSource, String> {
-        if let Some(known) = self.get(&ScriptSha::of(text)) {
+        if let Some(known) = self.get_by_text(text).or_else(|| self.get(&ScriptSha::of(text))) {
             return Ok(known);
         }
         let script = with_key_analysis(ScriptSource::new(Bytes::copy_from_slice(text))?);
@@ -131,12 +147,12 @@ impl ScriptCache {
 
     /// Finds a script by digest.
     pub fn get(&self, digest: &ScriptSha) -> Option<ScriptSource> {
-        let table = self.texts.read();
-        let CachedScript { source, used_at } = table.by_digest.get(digest)?;
-        if used_at.load(Ordering::Relaxed) != table.clock {
-            used_at.store(table.clock, Ordering::Relaxed);
-        }
-        Some(source.clone())
+        self.texts.read().get(digest).cloned()
+    }
+
+    fn get_by_text(&self, text: &[u8]) -> Option<ScriptSource> {
+        let (hash, table) = (text_hash(text), self.texts.read());
+        table.get(table.by_text.get(&hash)?).filter(|script| script.text == text).cloned()
     }
 
     /// Whether the script of this request has run before, and never for long.
@@ -185,6 +201,7 @@ impl ScriptCache {
     pub fn clear(&self) {
         let mut table = self.texts.write();
         table.by_digest.clear();
+        table.by_text.clear();
         table.evictable.clear();
     }
 }
@@ -302,5 +319,15 @@ mod tests {
         assert!(cache.get(&pinned.digest).is_some() && cache.get(&unused.digest).is_none());
         assert_eq!(cache.count(), EVICTABLE_MAX + 1);
         assert_eq!(cache.evicted_count(), 2 * EVICTABLE_MAX as u64 + 2);
+        assert_eq!(cache.texts.read().by_text.len(), cache.count());
+    }
+
+    #[test]
+    fn colliding_text_hashes_give_each_text_its_own_script() {
+        let cache = ScriptCache::default();
+        let [one, other] = [b"return 1", b"return 2"].map(|text| cache.load(text).unwrap());
+        assert_eq!(cache.get_by_text(&one.text).as_ref(), Some(&one));
+        cache.texts.write().by_text.insert(text_hash(&one.text), other.digest);
+        assert_eq!(cache.load(&one.text), Ok(one));
     }
 }
