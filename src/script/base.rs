@@ -10,6 +10,7 @@ use super::error::{ScriptError, error_outside_prelude};
 use super::error_report;
 use super::run::RunContext;
 use super::stack::load_with_polls;
+use super::to_number;
 
 /// Calls script functions from Rust, propagating whatever they throw unchanged.
 #[derive(Clone, Debug)]
@@ -199,7 +200,6 @@ pub(crate) fn install(
         "next",
         "rawequal",
         "select",
-        "tonumber",
         "tostring",
         "type",
         "unpack",
@@ -209,6 +209,7 @@ pub(crate) fn install(
     for name in ["pairs", "pcall", "rawget", "rawset", "setmetatable", "xpcall"] {
         into.raw_set(name, prelude.raw_get::<Value>(name)?)?;
     }
+    into.raw_set("tonumber", to_number::create(lua)?)?;
     let of = Rc::clone(run);
     into.raw_set("collectgarbage", lua_function(lua, move |args| collectgarbage(args, &of))?)?;
     into.raw_set("gcinfo", lua_function(lua, |args| Ok(args.lua.used_memory() / 1024))?)?;

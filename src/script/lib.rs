@@ -40,6 +40,7 @@ mod state;
 mod strings;
 mod structs;
 mod tables;
+mod to_number;
 mod to_reply;
 
 #[cfg(test)]
