@@ -27,10 +27,13 @@
 //! provides length and checksum. Transaction records appear only on the wire; in the WAL a
 //! transaction is several frames. An entry that has a plain form may still arrive as a full state.
 
+use bytes::BytesMut;
+use smallvec::SmallVec;
+
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::limits::KEY_SIZE_MAX;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
-use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 use kvorum_causality::context::{CountedDot, decode_n};
 use kvorum_causality::summary::EntrySummary;
 
@@ -330,6 +333,32 @@ pub fn encode_txn<'r>(out: &mut impl WireWrite, records: impl Iterator<Item = &'
     records.for_each(|record| out.put_bytes(record));
 }
 
+/// Like [`encode_txn`], but replaces the records in `bytes` from `start` on, without a second
+/// copy of them. `ends` has the offset at which each ends.
+pub fn combine_in_place(bytes: &mut BytesMut, start: usize, ends: &[usize]) {
+    let record = |nth: usize| if nth == 0 { start } else { ends[nth - 1] }..ends[nth];
+    let length_of = |len: usize| {
+        let mut prefix = StackBuffer::new();
+        prefix.put_varint(len as u64);
+        prefix
+    };
+    let key = SmallVec::<[u8; 64]>::from_slice(decode_key(&bytes[record(0)]).unwrap_or_default());
+    let lengths = (0..ends.len()).map(|nth| record(nth).len()).chain([key.len()]);
+    let added = 1 + key.len() + lengths.map(|len| length_of(len).bytes().len()).sum::<usize>();
+    let mut end = ends[ends.len() - 1] + added;
+    bytes.resize(end, 0);
+    // From the back, so that no record is overwritten before it has moved.
+    for from in (0..ends.len()).rev().map(record) {
+        let (at, length) = (end - from.len(), length_of(from.len()));
+        bytes.copy_within(from, at);
+        end = at - length.bytes().len();
+        bytes[end..at].copy_from_slice(length.bytes());
+    }
+    bytes[start] = TXN;
+    bytes[start + 1..end - key.len()].copy_from_slice(length_of(key.len()).bytes());
+    bytes[end - key.len()..end].copy_from_slice(&key);
+}
+
 /// Whether `bytes` is a transaction of several records.
 pub fn is_txn(bytes: &[u8]) -> bool {
     bytes.first() == Some(&TXN)
@@ -446,6 +475,26 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
+        #[test]
+        fn records_combine_in_place_as_they_are_encoded(
+            sizes in proptest::collection::vec((0usize..200, 0usize..20_000), 1..6),
+            start in 0usize..9,
+        ) {
+            let (mut bytes, mut ends, mut records) = (BytesMut::zeroed(start), vec![], vec![]);
+            for (nth, (key_size, size)) in (1..).zip(sizes) {
+                let mut record = vec![DELTA];
+                record.put_bytes(&vec![nth; key_size]);
+                record.extend((0..size).map(|at| at as u8));
+                bytes.put(&record);
+                ends.push(bytes.len());
+                records.push(record);
+            }
+            let mut expected = vec![0; start];
+            encode_txn(&mut expected, records.iter().map(Vec::as_slice));
+            combine_in_place(&mut bytes, start, &ends);
+            prop_assert!(bytes == expected);
+        }
+
         #[test]
         fn computed_sizes_match_encoding(
             key in proptest::collection::vec(any::<u8>(), 0..300),

@@ -22,7 +22,7 @@ use kvorum_coordinator::blocked_queue::WaiterId;
 use kvorum_coordinator::tally::AckTally;
 use kvorum_peer::message::{FwdStatus, Message, PUBLISH_TO_ALL, rep_header};
 use kvorum_storage::log::CommitPoint;
-use kvorum_value::record::{encode_txn, is_dependent};
+use kvorum_value::record::{combine_in_place, is_dependent};
 
 use super::blocked_clients::BlockedClients;
 use super::command_trace::SlowCommand;
@@ -303,10 +303,7 @@ impl CommandRecords {
     pub(crate) fn combine_from(&mut self, first: usize) {
         let start = self.ends[..first].last().copied().unwrap_or(0);
         if self.ends.len() > first + 1 && self.bytes.len() - start < COMBINED_SIZE_MAX {
-            let mut combined = BytesMut::with_capacity(self.bytes.len() + 8 * self.ends.len());
-            combined.extend_from_slice(&self.bytes[..start]);
-            encode_txn(&mut combined, self.iter().skip(first));
-            self.bytes = combined;
+            combine_in_place(&mut self.bytes, start, &self.ends[first..]);
             self.ends.truncate(first);
             self.end_record();
         }
