@@ -19,6 +19,7 @@
 
 use std::borrow::Cow;
 
+use kvorum_base::id::Actor;
 use kvorum_base::limits::{
     COLLECTION_SIZE_MAX, SIBLINGS_MAX, VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX,
 };
@@ -307,7 +308,8 @@ impl Entry {
         if !self.collections.is_empty() && self.size() > WHOLE_COLLECTION_SIZE_MAX {
             return Err(ApplyError::RecordTooLarge);
         }
-        if let Some((value, _)) = put {
+        // A restore brings back what merges have produced, and those have no limit.
+        if let Some((value, _)) = put.as_ref().filter(|_| dot.actor != Actor::RESTORE) {
             let siblings = if *is_document { &documents_of(self) } else { &self.string };
             Entry::check_sibling_limits(siblings, context, value.len())?;
         }

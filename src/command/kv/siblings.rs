@@ -457,6 +457,12 @@ mod tests {
         }
         assert!(node.execute("KV.SET k more").starts_with("-TOOMANYSIBLINGS "));
         assert_eq!(node.values("k").len(), SIBLINGS_MAX);
+        let put = Some((b"restored"[..].into(), kvorum_value::mutation::Expire::Clear));
+        let write = ContextWrite { context: Default::default(), put, is_document: false };
+        let entry = node.keys.get_mut(&b"k"[..]).unwrap();
+        let dot = Dot::new(entry.hlc_max().next(node.now), Actor::RESTORE);
+        entry.apply(&Mutation::WithContext(write.into()), dot, node.now).unwrap();
+        assert_eq!(node.values("k").len(), SIBLINGS_MAX + 1, "a restore has no limit");
         let token = node.token("k");
         assert_eq!(node.execute(&format!("KV.SET k one CONTEXT {token}")), "+OK ");
         assert_eq!(node.values("k"), ["one"]);
