@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::io::{self, ErrorKind};
+use std::iter::zip;
 use std::thread;
 use std::time::Duration;
 
@@ -13,8 +14,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::string::hyperloglog_sketch::{HllRegisters, HllSketch, SketchEncoding};
+use kvorum_json::error::JsonError;
 use kvorum_json::parse::parse_json;
 use kvorum_json::print::document_text;
+use kvorum_json::value::{Json, JsonNumber};
 use kvorum_rdb::encode::clamp_field_deadlines;
 use kvorum_rdb::value::{RdbConsumer, RdbGroup, RdbValue};
 use kvorum_rdb::{Dialect, payload};
@@ -73,6 +76,20 @@ impl Fingerprint {
         Ok(Fingerprint::Present { type_name: value.type_name(), digest, expire_at, tolerance_ms })
     }
 
+    /// Takes the digest of `source` if both `keys` are documents that differ only by rounding.
+    fn allow_rounding(&mut self, source: Fingerprint, keys: (&DumpedKey, &DumpedKey)) {
+        if let (Fingerprint::Present { digest, .. }, Fingerprint::Present { digest: wanted, .. }) =
+            (self, source)
+            && *digest != wanted
+            && let Ok(RdbValue::Document(one)) = keys.0.value()
+            && let Ok(RdbValue::Document(other)) = keys.1.value()
+            && let (Ok(one), Ok(other)) = (parse_sorted(&one), parse_sorted(&other))
+            && are_close(&one, &other)
+        {
+            *digest = wanted;
+        }
+    }
+
     /// How `other` differs from this fingerprint of the source's key, if it does.
     fn difference(self, other: Fingerprint) -> Option<&'static str> {
         use Fingerprint::{Absent, Present, Unsupported};
@@ -96,6 +113,32 @@ impl Fingerprint {
     }
 }
 
+/// Servers differ in the order of members that removals leave.
+fn parse_sorted(text: &[u8]) -> Result<Json<'_>, JsonError> {
+    let mut root = parse_json(text, None)?;
+    root.sort_members();
+    Ok(root)
+}
+
+/// Whether two documents are equal but for the last bits of doubles. Redis does not always read a
+/// decimal as the nearest double, so about one in ten differs.
+fn are_close(one: &Json<'_>, other: &Json<'_>) -> bool {
+    match (one, other) {
+        (&Json::Number(JsonNumber::Float(one)), &Json::Number(JsonNumber::Float(other))) => {
+            (one - other).abs() <= 4.0 * f64::EPSILON * one.abs()
+        }
+        (Json::Array(one), Json::Array(other)) => {
+            one.len() == other.len() && zip(one, other).all(|(one, other)| are_close(one, other))
+        }
+        (Json::Object(one), Json::Object(other)) => {
+            one.len() == other.len()
+                && zip(one, other)
+                    .all(|(one, other)| one.0 == other.0 && are_close(&one.1, &other.1))
+        }
+        _ => one == other,
+    }
+}
+
 fn normalize(value: &mut RdbValue<'_>, now_ms: u64) {
     clamp_field_deadlines(value);
     match value {
@@ -106,12 +149,8 @@ fn normalize(value: &mut RdbValue<'_>, now_ms: u64) {
                 *string = Cow::Owned(registers.encode(SketchEncoding::Dense));
             }
         }
-        // Servers differ in the order that removals leave.
         RdbValue::Document(text) => {
-            let sorted = parse_json(text, None).and_then(|mut root| {
-                root.sort_members();
-                document_text(&root, text.len())
-            });
+            let sorted = parse_sorted(text).and_then(|root| document_text(&root, text.len()));
             if let Ok(sorted) = sorted {
                 *text = sorted.into();
             }
@@ -250,7 +289,13 @@ impl<'a> Comparison<'a> {
             };
             let dumped = originals.remove(&key).flatten();
             let source = fingerprint(&dumped)?;
-            let copy = copy.as_ref().map_or(Ok(Fingerprint::Unsupported), fingerprint)?;
+            let (dumped_copy, mut copy) = (&copy, Fingerprint::Unsupported);
+            if let Some(dumped_copy) = dumped_copy {
+                copy = fingerprint(dumped_copy)?;
+                if let Some(pair) = dumped.as_ref().zip(dumped_copy.as_ref()) {
+                    copy.allow_rounding(source, pair);
+                }
+            }
             if self.skips_unsupported && [source, copy].contains(&Fingerprint::Unsupported) {
                 continue;
             }
@@ -350,4 +395,24 @@ fn recheck(
         }
     }
     Ok(remaining)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documents_are_close_only_if_doubles_differ_in_their_last_bits() {
+        let original = parse_sorted(br#"{"a":[0.9556595384052861,1],"b":"x"}"#).unwrap();
+        for (text, is_close) in [
+            (r#"{"b":"x","a":[0.955659538405286,1]}"#, true),
+            (r#"{"a":[0.95565953840528,1],"b":"x"}"#, false),
+            (r#"{"a":[0.9556595384052861,1.0],"b":"x"}"#, false),
+            (r#"{"a":[0.9556595384052861],"b":"x"}"#, false),
+            (r#"{"a":[0.9556595384052861,1],"c":"x"}"#, false),
+        ] {
+            let other = parse_sorted(text.as_bytes()).unwrap();
+            assert_eq!(are_close(&original, &other), is_close, "{text}");
+        }
+    }
 }
