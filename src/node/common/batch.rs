@@ -113,6 +113,11 @@ impl ReplyTo {
         }
     }
 
+    /// Records that its blocking write may have run. Returns `false` if the client is not local.
+    pub(crate) fn mark_interrupted(&self) -> bool {
+        self.position().map(|(replies, position)| replies.mark_interrupted(position)).is_some()
+    }
+
     /// Like [`ReplyTo::client`], but also for a part of a request.
     pub(crate) fn caller(&self) -> Option<Arc<ReplyQueue>> {
         match self {
@@ -545,6 +550,10 @@ impl Batch {
             return self.held[at].1.push(reply_to, status, reply);
         }
         match reply_to {
+            ReplyTo::Session { replies, position } if status == FwdStatus::NotRun => {
+                let reply = replies.refusal_at(position, reply);
+                self.replies.fill(replies, position, reply)
+            }
             ReplyTo::Session { replies, position } => self.replies.fill(replies, position, reply),
             ReplyTo::Run(mut run) => {
                 if status == FwdStatus::Ok && !run.messages.is_empty() {

@@ -67,6 +67,8 @@ struct ReplyRing {
     pub(crate) ending: Option<UnblockReason>,
     /// Whether the blocked request has been served, and its reply is on the way.
     is_served: bool,
+    /// The position of the last blocking write that was at a node when the link to that broke.
+    interrupted: Option<u64>,
     /// The position of an EXEC whose outcome the session needs, and whether its commands ran.
     observed_exec: Option<(u64, bool)>,
     pushes: PushQueue,
@@ -183,6 +185,19 @@ impl ReplyQueue {
     pub(crate) fn mark_served(&self, location: BlockedAt) {
         let mut ring = self.ring.lock();
         ring.is_served |= ring.blocked_at == Some(location);
+    }
+
+    /// Records that the blocking write at `position` is sent again, although it may have run.
+    pub(super) fn mark_interrupted(&self, position: u64) {
+        self.ring.lock().interrupted = Some(position);
+    }
+
+    /// The reply at `position` for a refusal, which must not deny an earlier attempt.
+    pub(super) fn refusal_at(&self, position: u64, refusal: ReplyBytes) -> ReplyBytes {
+        match self.ring.lock().interrupted == Some(position) {
+            true => ReplyBytes::from_slice(COORDINATOR_LOST_REPLY),
+            false => refusal,
+        }
     }
 
     /// Requests that the last request be unblocked. Returns where it is blocked, if it is.

@@ -505,7 +505,8 @@ impl Inflight {
     }
 
     /// Requeues the requests that were blocked on a lost `peer` for the next coordinator, as a
-    /// client would retry after a broken connection. At level `linear` that could pop twice.
+    /// client would retry after a broken connection. That could pop twice, so level `linear` does
+    /// not. A write that is then refused answers that it is uncertain.
     pub(super) fn requeue_remote_blocks(&self, peer: MemberIndex) {
         let mut forwards = self.forwards.lock();
         let waits = |forward: &ForwardedRequest| {
@@ -517,6 +518,7 @@ impl Inflight {
         for key in forwards.keys_where(waits) {
             if let Some(forward) = forwards.find(key)
                 && let Some(remote) = &mut forward.remote_block
+                && (!forward.writes || forward.reply_to.mark_interrupted())
             {
                 remote.unserved = Some(RerouteTime::Soon);
                 forward.deadline = FOREVER;
