@@ -21,6 +21,7 @@ use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_coordinator::admission::AdmissionError;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
+use kvorum_storage::store::vnode_set::VnodeSet;
 
 use super::flush::has_valid_flush_args;
 use super::router::Router;
@@ -134,8 +135,17 @@ impl Router {
             error: None.into(),
         };
         match kind {
-            FanOutCommand::DbSize => scan::count(&all, database, vnodes, out),
-            FanOutCommand::Keys => scan::list(&all, (database, request.args[1]), vnodes, out),
+            FanOutCommand::DbSize => {
+                // The published counts of a busy script's vnodes are from before it.
+                let free = vnodes.iter().copied().filter(|&vnode| !store.is_busy(vnode));
+                self.read_at_one_instant(&all, free, || scan::count(&all, database, vnodes, out));
+            }
+            FanOutCommand::Keys => {
+                // As for a script, a waiter must not keep its thread's other tasks.
+                let _long = store.enter_script();
+                let list = || scan::list(&all, (database, request.args[1]), vnodes, out);
+                self.read_at_one_instant(&all, vnodes.iter().copied(), list);
+            }
             FanOutCommand::RandomKey => {
                 scan::random_key(&all, &mut batch.random, database, vnodes, out)
             }
@@ -180,6 +190,24 @@ impl Router {
             return self.run_vnode_part(batch, request, kind, vnodes, out, reply_to);
         }
         DONE
+    }
+
+    /// Runs `read` while `vnodes` cannot change, so that it sees no part of a transaction. The
+    /// shared locks are recursive. In the layout `spread` a transaction has only one vnode.
+    fn read_at_one_instant(
+        &self,
+        reader: &PerVnodeReader<'_>,
+        vnodes: impl Iterator<Item = VnodeId>,
+        read: impl FnOnce(),
+    ) {
+        if !self.local.role.is_together() {
+            return read();
+        }
+        let vnodes = VnodeSet::new(vnodes, reader.store.vnode_count());
+        match reader.store.read_set(&vnodes, &self.local.exclusive_txn, reader.now) {
+            Some(_locked) => read(),
+            None => reader.is_incomplete.set(true),
+        }
     }
 
     fn scan(

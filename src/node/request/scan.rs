@@ -77,7 +77,9 @@ pub(super) struct PerVnodeReader<'a> {
 
 impl KeySource for PerVnodeReader<'_> {
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
-        self.store.live_in(vnode, database)
+        // A running transaction changes the count, so only the published one needs no lock.
+        let under_lock = || self.read(vnode, |_| self.store.live_in(vnode, database));
+        self.store.exact_count(vnode, database).or_else(under_lock).unwrap_or(0)
     }
 
     fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {

@@ -411,6 +411,27 @@ fn script_memory_is_limited_to_a_quarter_of_maxmemory() {
 }
 
 #[test]
+fn dbsize_and_scan_do_not_see_the_middle_of_a_long_script() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 60000"));
+    let (mut writer, mut reader) = (cluster.client(1), cluster.client(1));
+    // With keys in another database, the vnode publishes no count.
+    for words in ["SET {t}a 1", "COPY {t}a {t}a DB 1"] {
+        assert_eq!(writer.run(words).unwrap().error_code(), None);
+    }
+    let text = "redis.call('del', KEYS[1]) for i = 1, 1e7 do end redis.call('set', KEYS[1], 1)";
+    for words in ["DBSIZE", "SCAN 0 COUNT 1000"] {
+        let before = reader.run(words).unwrap();
+        std::thread::scope(|scope| {
+            let script = scope.spawn(|| writer.call(&["EVAL", text, "1", "{t}a"]).unwrap());
+            while !script.is_finished() {
+                assert_eq!(reader.run(words).unwrap(), before, "{words}");
+            }
+            assert_eq!(script.join().unwrap().error_code(), None);
+        });
+    }
+}
+
+#[test]
 fn script_that_writes_many_keys_loses_none() {
     const KEYS: i64 = 20_000;
     for nodes in [1, 3] {

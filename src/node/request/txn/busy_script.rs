@@ -358,7 +358,7 @@ impl Router {
     }
 
     /// Defers a fan-out request until no long-running script holds any of `vnodes`, or answers BUSY
-    /// past the threshold. `None` if it can run now.
+    /// past the threshold. `None` if it can run now, as DBSIZE can from published counts.
     pub(in crate::request) fn defer_behind_scripts(
         &self,
         request: &Request<'_>,
@@ -367,10 +367,15 @@ impl Router {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> Option<RequestOutcome> {
-        if self.local.parked.is_idle() || kind == FanOutCommand::DbSize {
+        if self.local.parked.is_idle() {
             return None;
         }
-        let blocker = self.local.scripting.busy_scripts.find(|vnode| vnodes.contains(&vnode))?;
+        let is_counted = |vnode| {
+            kind == FanOutCommand::DbSize
+                && self.engine.store.exact_count(vnode, request.database).is_some()
+        };
+        let is_needed = |vnode| vnodes.contains(&vnode) && !is_counted(vnode);
+        let blocker = self.local.scripting.busy_scripts.find(is_needed)?;
         if blocker.is_past_threshold {
             return Some(reply_error(out, blocker.error));
         }
