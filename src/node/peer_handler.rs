@@ -801,7 +801,7 @@ impl Node {
         size: usize,
     ) {
         let record = Vec::with_capacity(size.min(WHOLE_COLLECTION_SIZE_MAX));
-        let position = self.replication.begin_large_record(peer, number);
+        let position = self.replication.incoming(peer).defer(number);
         let partial = PartialRecord { position, vnode, size, record, is_holding: false };
         reader.partial_records.push_back(partial);
     }

@@ -14,7 +14,7 @@ const LARGE_TYPES: &[(&str, usize)] = &[
     ("anti_entropy::PendingSync", 139),
     ("linear::Replica", 118),
     ("node::Cluster", 180),
-    ("node::Replication", 84),
+    ("node::Replication", 83),
     ("node::TopologyService", 92),
     ("server::Session", 122),
     ("storage::Log", 84),

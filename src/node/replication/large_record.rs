@@ -5,6 +5,7 @@ use crate::common::batch::OutgoingFrames;
 use kvorum_base::id::MemberIndex;
 use kvorum_peer::message::Message;
 use kvorum_peer::stream_receiver::{BackgroundMerge, PendingSeqs, StreamReceiver};
+use kvorum_runtime::lock::MutexGuard;
 
 use super::Replication;
 
@@ -31,19 +32,9 @@ impl Replication {
         self.update_incoming(peer, |incoming| incoming.on_logged(upto));
     }
 
-    /// Registers write `number` of the stream of `peer` as a large record.
-    pub(crate) fn begin_large_record(&self, peer: MemberIndex, number: u64) -> BackgroundMerge {
-        self.peers[usize::from(peer)].incoming.lock().defer(number)
-    }
-
-    /// Registers write `number` of the stream of `peer` as waiting behind a transaction.
-    pub(crate) fn hold_record(&self, peer: MemberIndex, number: u64) -> BackgroundMerge {
-        self.peers[usize::from(peer)].incoming.lock().hold(number)
-    }
-
-    /// Records that a large record has fully arrived and is being merged.
-    pub(crate) fn begin_large_merge(&self, peer: MemberIndex) {
-        self.peers[usize::from(peer)].incoming.lock().begin_merge();
+    /// Locks the stream of `peer`, to register a write that is merged later than its successors.
+    pub(crate) fn incoming(&self, peer: MemberIndex) -> MutexGuard<'_, StreamReceiver> {
+        self.peers[usize::from(peer)].incoming.lock()
     }
 
     /// Records that the merge has ended; `is_committed` is whether the record is in the WAL.

@@ -59,7 +59,7 @@ impl ReplicaReceiver {
             return None;
         }
         self.begin_replicated(peer, vnode);
-        let position = self.replication.begin_large_record(peer, number);
+        let position = self.replication.incoming(peer).defer(number);
         let (size, record) = (bytes.len(), bytes.to_vec());
         Some(PartialRecord { position, vnode, size, record, is_holding: true })
     }
@@ -79,7 +79,7 @@ impl ReplicaReceiver {
         if !is_holding && waiting.lock().must_hold(&complete.record) {
             return self.add_waiting_record(peer, &waiting, &complete);
         }
-        node.replication.begin_large_merge(peer);
+        node.replication.incoming(peer).begin_merge();
         spawn(async move {
             let (executor, held) = (node.clone(), waiting.clone());
             let mut merged = spawn_blocking(move || {

@@ -93,7 +93,7 @@ impl ReplicaReceiver {
     ) {
         self.begin_replicated(peer, vnode);
         if waiting.lock().must_hold(bytes) {
-            let position = self.replication.hold_record(peer, number);
+            let position = self.replication.incoming(peer).hold(number);
             return waiting.lock().add(position, vnode, bytes, self.waiting_since(peer));
         }
         let merged = self.merge_encoded(batch, vnode, bytes, None);
@@ -123,10 +123,10 @@ impl ReplicaReceiver {
         waiting: &SharedWaitingRecords,
     ) {
         if merged.lacks_base {
-            let position = self.replication.begin_large_record(peer, number);
+            let position = self.replication.incoming(peer).defer(number);
             waiting.lock().add(position, vnode, bytes, self.waiting_since(peer));
         } else if self.accepts_changes_for(vnode) {
-            self.replication.begin_large_record(peer, number);
+            self.replication.incoming(peer).defer(number);
             self.replication.close_link(peer);
         }
     }
