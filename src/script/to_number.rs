@@ -53,7 +53,7 @@ mod tests {
             let [ours, own] = functions.each_ref().map(|it| match call.call::<MultiValue>(it) {
                 Ok(all) if all[0] == Value::Nil => Ok(None),
                 Ok(all) => Ok(lua.unpack::<f64>(all[0].clone()).ok().map(f64::to_bits)),
-                Err(why) => Err(why.to_string()),
+                Err(why) => Err(why.to_string().lines().next().map(String::from)),
             });
             assert_eq!(ours, own, "{args}");
         };
