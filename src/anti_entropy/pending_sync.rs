@@ -21,7 +21,8 @@
 //! node that lost data is not eligible until its peers have restored it ([`super::recovery`]).
 //!
 //! Invariants: an exchange settles only what was pending when it began, and restores only what was
-//! lost before that. Pending exchanges with a dead peer are kept, but nothing waits for them.
+//! lost before that. Pending exchanges with a dead peer are kept, but nothing waits for them. One is
+//! pending only for a vnode that is shared with its peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -462,11 +463,14 @@ impl PendingSync {
         self.on_undelivered(peer);
         self.interrupt_repair(peer);
         self.update_remote_repair();
-        // The entries that it was sent last may not have arrived.
+        // The entries that it was sent last may not have arrived. A requested one can be of a vnode
+        // that has moved away, which no exchange could settle.
         let unconfirmed =
             self.peers.get_mut(&peer).map(|state| std::mem::take(&mut state.unconfirmed));
         for vnode in unconfirmed.into_iter().flatten().map(|(vnode, _)| vnode) {
-            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+            if self.other_replicas.get(&vnode).is_some_and(|others| others.contains(&peer)) {
+                schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+            }
         }
     }
 

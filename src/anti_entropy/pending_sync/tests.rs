@@ -81,6 +81,15 @@ fn pending_vnodes_take_turns_although_gaps_repeat() {
 }
 
 #[test]
+fn unconfirmed_entries_need_an_exchange_only_if_their_vnode_is_shared() {
+    let mut node = Fixture::settled();
+    [BOTH, FIRST].into_iter().for_each(|vnode| _ = node.sync.on_sent(vnode, Q));
+    node.sync.on_link_lost(Q, T);
+    node.connect(Q);
+    assert!(node.is_pending(BOTH, Q) && !node.is_pending(FIRST, Q));
+}
+
+#[test]
 fn sync_scheduled_during_exchange_stays_pending() {
     let mut node = Fixture::settled();
     node.apply(|sync, out| sync.on_stream_mismatch(Q, out));
