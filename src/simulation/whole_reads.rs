@@ -291,8 +291,7 @@ fn no_transfer_overtakes_one_whose_patch_waits_for_its_base() {
 #[test]
 fn keys_and_dbsize_see_no_part_of_a_rename() {
     simulate(|| {
-        let args = "--layout together --vnodes 8 --threads 4";
-        let cluster = Cluster::with(Options::new(1, 1, 1, 1).args(args));
+        let cluster = Cluster::with(Options::new(1, 1, 1, 1).together().args("--vnodes 8"));
         let (mut reader, mut writer) = (cluster.client(1), cluster.client(1));
         // With keys in another database, a count needs the vnode's lock.
         let fillers = (0..64).map(|nth| format!("SET {nth} 1"));
