@@ -287,37 +287,3 @@ fn no_transfer_overtakes_one_whose_patch_waits_for_its_base() {
         assert_transfers_stay_whole(&set, [("", patch, 2), (patch, "", 2), (patch, "", 2)]);
     });
 }
-
-#[test]
-fn keys_and_dbsize_see_no_part_of_a_rename() {
-    simulate(|| {
-        let cluster = Cluster::with(Options::new(1, 1, 1, 1).together().args("--vnodes 8"));
-        let (mut reader, mut writer) = (cluster.client(1), cluster.client(1));
-        // With keys in another database, a count needs the vnode's lock.
-        let fillers = (0..64).map(|nth| format!("SET {nth} 1"));
-        for words in ["SELECT 1".into()].into_iter().chain(fillers) {
-            assert_eq!(writer.run(&words).unwrap(), Value::ok());
-        }
-        assert_eq!(writer.pipeline([vec!["SELECT", "0"], vec!["SET", "0", "1"]]).unwrap().len(), 2);
-        let (is_over, mut seen) = (&AtomicBool::new(false), BTreeSet::new());
-        with_preemption(Duration::from_millis(5), || {
-            thread::scope(|scope| {
-                let _stop = StopOnDrop(is_over);
-                scope.spawn(move || {
-                    for nth in (0..).take_while(|_| !is_over.load(Ordering::SeqCst)) {
-                        let words = format!("RENAME {nth} {}", nth + 1);
-                        assert_eq!(writer.run(&words).unwrap(), Value::ok());
-                        thread::sleep(Duration::from_millis(1));
-                    }
-                });
-                for _ in 0..200 {
-                    let Value::Array(keys) = reader.run("KEYS *").unwrap() else { panic!() };
-                    assert_eq!(keys.len(), 1);
-                    assert_eq!(reader.run("DBSIZE").unwrap(), Value::Integer(1));
-                    seen.insert(keys[0].text());
-                }
-            })
-        });
-        assert!(seen.len() > 20, "{} states", seen.len());
-    });
-}

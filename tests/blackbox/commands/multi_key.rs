@@ -1,6 +1,7 @@
 //! MGET, MSET, DEL and related commands are atomic if one node coordinates all keys: against other
 //! threads, at the limits, and with cold values.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -185,4 +186,29 @@ fn flush_beside_a_transaction_leaves_all_of_its_keys_or_none() {
             assert!(matches!(left, Value::Integer(0 | 6)), "{nodes} nodes, R={r}: {left:?}");
         }
     }
+}
+
+/// The simulation never pauses a thread between two vnodes.
+#[test]
+fn keys_and_dbsize_see_no_part_of_a_rename() {
+    let cluster = start(1, 1, "");
+    let (mut reader, mut writer) = (cluster.client(1), cluster.client(1));
+    assert_eq!(writer.run("SET 0 1").unwrap(), Value::ok());
+    let (is_over, mut seen) = (&AtomicBool::new(false), BTreeSet::new());
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(is_over);
+        let renames = scope.spawn(move || {
+            for first in (0..).step_by(100).take_while(|_| !is_over.load(Ordering::SeqCst)) {
+                let rename =
+                    |nth: usize| vec!["RENAME".into(), nth.to_string(), (nth + 1).to_string()];
+                let replies = writer.pipeline((first..first + 100).map(rename)).unwrap();
+                assert_eq!(replies, vec![Value::ok(); 100]);
+            }
+        });
+        while seen.len() < 10 * CHANGES_MIN && !renames.is_finished() {
+            let Value::Array(keys) = reader.run("KEYS *").unwrap() else { panic!("no list") };
+            assert_eq!((keys.len(), reader.run("DBSIZE").unwrap()), (1, Value::Integer(1)));
+            seen.insert(keys[0].text());
+        }
+    });
 }
