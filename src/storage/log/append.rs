@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use kvorum_base::id::VnodeId;
 
 use super::Log;
+use super::buffer::TxnFrames;
 use super::frame::FrameKind;
 use super::position::{LogPosition, pack_position};
 use super::prewrite::PrewrittenFrame;
@@ -115,7 +116,7 @@ impl Log {
     pub(crate) fn append_txn(
         &self,
         vnodes: impl Iterator<Item = VnodeId> + Clone,
-        frames: &[u8],
+        frames: TxnFrames<'_>,
         receipt: &[u8],
     ) -> LogPosition {
         let lane = vnodes.clone().next().expect("a transaction has at least one vnode");

@@ -52,6 +52,31 @@ fn copy_frame(start: LogPosition, frames: &[u8], position: LogPosition) -> Optio
     rest.get(..frame::HEADER_SIZE + payload_size).map(<[u8]>::to_vec)
 }
 
+/// The encoded frames of a transaction.
+pub(crate) enum TxnFrames<'a> {
+    Borrowed(&'a [u8]),
+    /// Their buffer may become the lane's, which saves a copy.
+    Owned(BytesMut),
+}
+
+impl TxnFrames<'_> {
+    pub(super) fn bytes(&self) -> &[u8] {
+        match self {
+            TxnFrames::Borrowed(frames) => frames,
+            TxnFrames::Owned(frames) => frames,
+        }
+    }
+
+    pub(super) fn append_to(self, out: &mut BytesMut) {
+        match self {
+            TxnFrames::Owned(frames) if frames.len() > out.len() => {
+                *out = replace_prefix(frames, 0, out);
+            }
+            frames => out.extend_from_slice(frames.bytes()),
+        }
+    }
+}
+
 /// Appended frames that the writer has not taken yet.
 #[derive(Debug, Default)]
 pub(super) struct LaneBuffer {

@@ -33,7 +33,7 @@ use kvorum_runtime::thread;
 use kvorum_runtime::time::Instant;
 use kvorum_runtime::{error, warn};
 
-use super::buffer::{BufferedRun, LaneBuffer};
+use super::buffer::{BufferedRun, LaneBuffer, TxnFrames};
 use super::compaction_policy;
 use super::disk::{Disk, DiskFile, is_disk_full, reason};
 use super::frame::{self, FrameKind};
@@ -400,24 +400,23 @@ impl Lane {
 
     /// Appends `frames` as one transaction, of which recovery keeps all or nothing. Returns the
     /// position of the first frame and the end position of the last.
-    pub(super) fn append_txn(&self, frames: &[u8], receipt: &[u8]) -> (LogPosition, u64) {
+    pub(super) fn append_txn(&self, frames: TxnFrames<'_>, receipt: &[u8]) -> (LogPosition, u64) {
         let next_size = self.next_size();
         let mut buffer = self.buffer.lock();
-        let mut head = 0;
+        let (mut head, size) = (0, frames.bytes().len());
         let place = buffer.append(next_size, |out| {
             // One frame is atomic by itself.
-            if frame::WalFrameHeader::read(frames)
-                .is_none_or(|first| first.frame_size() < frames.len())
-            {
-                let mark = segment::txn_mark(frames.len() as u64);
+            let first = frame::WalFrameHeader::read(frames.bytes());
+            if first.is_none_or(|first| first.frame_size() < size) {
+                let mark = segment::txn_mark(size as u64);
                 head = frame::append(out, FrameKind::Mark, VnodeId(0), |out| {
                     out.extend_from_slice(&mark)
                 });
             }
-            out.extend_from_slice(frames);
-            head + frames.len()
+            frames.append_to(out);
+            head + size
         });
-        buffer.record_change(frames.len());
+        buffer.record_change(size);
         if !receipt.is_empty() {
             buffer.receipts.extend_from_slice(receipt);
         }

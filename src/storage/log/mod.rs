@@ -12,7 +12,7 @@
 //! See `lane` for lanes and the write path, and [`segment`] for the file format.
 
 mod append;
-mod buffer;
+pub(crate) mod buffer;
 pub(crate) mod compaction_policy;
 pub mod disk;
 pub mod entries;

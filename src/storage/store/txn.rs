@@ -18,12 +18,14 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::log::Log;
+use crate::log::buffer::TxnFrames;
 use crate::log::entries::add_idle_receipt;
 use crate::log::frame::{self, FrameKind, HEADER_SIZE, frames_of};
 use crate::log::position::LogPosition;
 use crate::log::prewrite::{self, PrewrittenFrame};
 use kvorum_base::id::VnodeId;
 use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::threshold::Threshold;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
 use kvorum_causality::context::VersionVector;
@@ -45,6 +47,9 @@ const STAGED_SEGMENT: u32 = u32::MAX;
 
 /// Enough for the frames of most transactions, in bytes.
 const STAGED_SIZE_INITIAL: usize = 1 << 10;
+
+/// More bytes of frames are not copied at the commit.
+const COPIED_SIZE_MAX: Threshold = Threshold { product: 4 << 20, tests: 1 << 10 };
 
 /// The provisional position of the prewritten frame, which precedes the others.
 const PREWRITTEN_POSITION: LogPosition = LogPosition { segment: STAGED_SEGMENT, offset: u32::MAX };
@@ -415,7 +420,10 @@ impl<'a> TxnGuard<'a> {
             self.relocate(vnode, &key, PREWRITTEN_POSITION, position);
             return following;
         }
-        if frames.is_empty() { LogPosition::default() } else { log.append_txn(vnodes, frames, &[]) }
+        match frames.is_empty() {
+            true => LogPosition::default(),
+            false => log.append_txn(vnodes, TxnFrames::Borrowed(frames), &[]),
+        }
     }
 
     /// Appends the staged frames to the log, and gives the keys their final positions.
@@ -430,22 +438,45 @@ impl<'a> TxnGuard<'a> {
         let lane = log.lane(first.vnode);
         let positions = match is_prewritten || self.vnodes().any(|vnode| log.lane(vnode) != lane) {
             true => self.append_by_lane(log, &frames),
-            false => PositionMap::all(log.append_txn(self.vnodes(), &frames, receipt)),
+            false if unlikely!(frames.len() > COPIED_SIZE_MAX.get()) => {
+                return self.commit_uncopied(log, frames, receipt);
+            }
+            false => {
+                let frames = TxnFrames::Borrowed(&frames);
+                PositionMap::all(log.append_txn(self.vnodes(), frames, receipt))
+            }
         };
         for (from, header, frame) in frames_of(&frames) {
-            let locked = find_locked(&mut self.locked, header.vnode);
-            let locked = locked.expect("a changed vnode is locked");
-            let state = locked.state(self.store);
-            if unlikely!(state.cleared_at.segment == STAGED_SEGMENT) {
-                state.cleared_at = positions.resolve(state.cleared_at.offset);
-            }
-            relocate_staged(
-                self.store,
-                &mut locked.table.table_mut(),
-                (from, frame),
-                positions.resolve(from),
-            );
+            self.on_frame_appended((from, header.vnode, located_key(frame)), &positions);
         }
+    }
+
+    /// Commits by handing the buffer of `frames` to the lane.
+    #[cold]
+    fn commit_uncopied(&mut self, log: &Log, frames: BytesMut, receipt: &[u8]) {
+        let staged = Vec::from_iter(frames_of(&frames).map(|(from, header, frame)| {
+            (from, header.vnode, located_key(frame).map(Box::<[u8]>::from))
+        }));
+        let position = log.append_txn(self.vnodes(), TxnFrames::Owned(frames), receipt);
+        let positions = PositionMap::all(position);
+        for (from, vnode, key) in staged {
+            self.on_frame_appended((from, vnode, key.as_deref()), &positions);
+        }
+    }
+
+    /// Replaces the provisional position of the frame that was staged at `from`.
+    #[inline]
+    fn on_frame_appended(
+        &mut self,
+        (from, vnode, key): (u32, VnodeId, Option<&[u8]>),
+        positions: &PositionMap,
+    ) {
+        let locked = find_locked(&mut self.locked, vnode).expect("a changed vnode is locked");
+        let state = locked.state(self.store);
+        if unlikely!(state.cleared_at.segment == STAGED_SEGMENT) {
+            state.cleared_at = positions.resolve(state.cleared_at.offset);
+        }
+        relocate_staged(self.store, &mut locked.table.table_mut(), (from, key), positions);
     }
 
     /// Commits it to the log of a group, with a receipt in the same [entry](crate::log::entries).
@@ -540,28 +571,30 @@ impl Drop for StagedChanges<'_, '_> {
         if frames.is_empty() {
             return add_idle_receipt(log, &self.receipt);
         }
+        let vnodes = once(keys.journal.vnode);
         let positions =
-            PositionMap::all(log.append_txn(once(keys.journal.vnode), frames, &self.receipt));
+            PositionMap::all(log.append_txn(vnodes, TxnFrames::Borrowed(frames), &self.receipt));
         for (from, _, frame) in frames_of(frames) {
-            relocate_staged(keys.store, &mut keys.table, (from, frame), positions.resolve(from));
+            relocate_staged(keys.store, &mut keys.table, (from, located_key(frame)), &positions);
         }
     }
 }
 
-/// Points the block of the frame that was staged at `offset` to `to`, if it still has that frame.
+/// The key whose block may point to `frame`. None points to a fragment.
+fn located_key(frame: &[u8]) -> Option<&[u8]> {
+    Some(&frame[HEADER_SIZE..]).filter(|it| !is_fragment(it)).and_then(|it| decode_key(it).ok())
+}
+
+/// Points the block of `key` to the frame that was staged at `offset`, if it still has that frame.
 fn relocate_staged(
     store: &Store,
     table: &mut TableMut<'_>,
-    (offset, frame): (u32, &[u8]),
-    to: LogPosition,
+    (offset, key): (u32, Option<&[u8]>),
+    positions: &PositionMap,
 ) {
-    let payload = &frame[HEADER_SIZE..];
-    // No block points to a fragment.
-    if !is_fragment(payload)
-        && let Ok(key) = decode_key(payload)
-    {
+    if let Some(key) = key {
         let from = LogPosition { segment: STAGED_SEGMENT, offset };
-        relocate_block(table, store.seed().hash_key(key), key, from, to);
+        relocate_block(table, store.seed().hash_key(key), key, from, positions.resolve(offset));
     }
 }
 

@@ -219,6 +219,38 @@ fn transaction_holds_few_of_the_cold_values_that_it_reads() {
     assert!(growth < 40 << 20, "{growth} bytes");
 }
 
+/// The first EXPIRE of a string logs and replicates its value.
+#[test]
+fn transaction_makes_few_copies_of_the_cold_values_that_it_rewrites() {
+    // A buffer doubles at 1,024 of them, which takes another copy for a moment.
+    const KEYS: u64 = 900;
+    const SIZE: u64 = 50_000;
+    let args = "--maxmemory 16mb --exchange-interval 0 --request-timeout-ms 60000";
+    let mut cluster = Cluster::with(Options::new(2, 2, 1, 2).together().args(args));
+    let (mut client, value) = (patient_client(&cluster, 1), noise(1, SIZE as usize));
+    let mut commands = vec!["MULTI".to_owned()];
+    for key in (0..KEYS).map(|nth| nth.to_string()) {
+        assert_eq!(client.call(&[b"SET", key.as_bytes(), &value]).expect("an answer"), Value::ok());
+        commands.push(format!("EXPIRE {key} 999"));
+    }
+    commands.push("EXEC".to_owned());
+    let before = [1, 2].map(|node| (node, cluster.reset_peak_rss(node)));
+    let replies = client.pipeline(commands.iter().map(|it| Vec::from_iter(it.split(' '))));
+    let expected = Value::Array(vec![Value::Integer(1); KEYS as usize]);
+    assert!(replies.expect("answers").pop() == Some(expected));
+    for (node, before) in before {
+        let growth = cluster.peak_rss_bytes(node).saturating_sub(before);
+        assert!(growth < KEYS * SIZE * 7 / 2, "n{node}: {growth} bytes");
+    }
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    [1, 2].into_iter().for_each(|node| cluster.launch(node));
+    cluster.await_all();
+    cluster.await_settled();
+    let mut client = patient_client(&cluster, 1);
+    assert!(client.run("GET 7").expect("an answer") == Value::bulk(&value));
+    assert_eq!(client.run("PERSIST 7").expect("an answer"), Value::Integer(1));
+}
+
 #[test]
 fn replica_merges_a_long_transaction_in_memory_proportional_to_it() {
     const KEYS: u64 = 50_000;

@@ -6,6 +6,7 @@ use crate::common::ColdKeys;
 use crate::common::batch::Batch;
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::threshold::Threshold;
 use kvorum_base::time::MonotonicMs;
 use kvorum_causality::watermark::Watermark;
 use kvorum_coordinator::replica_set::Coordination;
@@ -26,6 +27,12 @@ use crate::request::txn::{SHORT_COMMANDS_MAX, sorted_vnodes};
 
 /// Space for so many records of a transaction is reserved before any is known to be valid.
 const TXN_RECORDS_RESERVED: usize = 16;
+
+/// A decoded record is another copy of its values. A larger transaction therefore keeps only those
+/// that exceed its size divided by [`LARGE_SHARE_DIVISOR`], and decodes the others again under the
+/// locks.
+const DECODED_SIZE_MAX: Threshold = Threshold { product: 16 << 20, tests: 4 << 10 };
+const LARGE_SHARE_DIVISOR: usize = 8;
 
 /// The result of merging a peer's record.
 #[derive(Clone, Copy, Debug, Default)]
@@ -249,9 +256,11 @@ impl ReplicaReceiver {
         may_wait: bool,
     ) -> MergeResult {
         let seed = self.engine.store.seed();
-        // Decoded, the short records of a long transaction would take many times their size.
-        let is_kept = |bytes: &[u8]| {
-            parts.len() <= SHORT_COMMANDS_MAX || bytes.len() > size_of::<Record<'_>>()
+        let size = parts.iter().map(|bytes| bytes.len()).sum::<usize>();
+        let is_kept = |bytes: &[u8]| match size > DECODED_SIZE_MAX.get() {
+            true => bytes.len() > size / LARGE_SHARE_DIVISOR,
+            // Decoded, the short records of a long transaction would take many times their size.
+            false => parts.len() <= SHORT_COMMANDS_MAX || bytes.len() > size_of::<Record<'_>>(),
         };
         // A record is too large to be moved often.
         let mut records = Vec::with_capacity(parts.len().min(TXN_RECORDS_RESERVED));

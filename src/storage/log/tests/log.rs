@@ -12,6 +12,7 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;
 
 use super::sim_disk::{PowerCut, SimDisk};
+use crate::log::buffer::TxnFrames;
 use crate::log::disk::{Disk, RealDisk};
 use crate::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::log::position::LogPosition;
@@ -88,7 +89,7 @@ fn last_transactions_are_read_whole_across_segments() {
                 frame::append(&mut frames, kind, VnodeId(0), |out| out.extend_from_slice(record));
             }
             append(&log, 0, b"no transaction");
-            log.append_txn([VnodeId(0)].into_iter(), &frames, &[]);
+            log.append_txn([VnodeId(0)].into_iter(), TxnFrames::Owned(frames), &[]);
         }
         log.sync().unwrap();
     };
