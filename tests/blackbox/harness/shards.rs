@@ -16,7 +16,7 @@ const DEGRADED_ODDS: u8 = 8;
 /// A plan that starts no further round after `duration`.
 pub(crate) fn draw_plan(setup: Setup, seed: u64, duration: Duration) -> Plan {
     let mut rng = Rng::with_seed(seed).fork();
-    let conditions = (setup.growth == 0 && rng.u8(..DEGRADED_ODDS) == 0)
+    let conditions = (setup.growth == 0 && !setup.has_blobs && rng.u8(..DEGRADED_ODDS) == 0)
         .then(|| Conditions { round_trip: Duration::ZERO, ..Conditions::draw(&mut rng) });
     Plan { conditions, opening: Vec::from_iter(conditions.and(rng.choice(DEGRADATION))), duration }
 }

@@ -81,22 +81,21 @@ const THREE: Setup = Setup {
     has_blobs: false,
 };
 
-pub(crate) const SETUPS: [Setup; 4] = {
-    let cold = "--maxmemory 4mb --segment-size 1mb";
-    [
-        Setup { name: "linear-n3-3", ..THREE },
-        Setup { name: "linear-n5-5", nodes: 5, n: 5, flags: "--uncertain-closes no", ..THREE },
-        Setup { name: "linear-keyspace-n3-4", scope: Scope::Keyspace, nodes: 4, ..THREE },
-        Setup { name: "linear-cold-n3-5", nodes: 5, flags: cold, has_blobs: true, ..THREE },
-    ]
-};
+const COLD: Setup = Setup { flags: "--maxmemory 4mb --segment-size 1mb", has_blobs: true, ..THREE };
+
+pub(crate) const SETUPS: [Setup; 4] = [
+    Setup { name: "linear-n3-3", ..THREE },
+    Setup { name: "linear-n5-5", nodes: 5, n: 5, flags: "--uncertain-closes no", ..THREE },
+    Setup { name: "linear-keyspace-n3-4", scope: Scope::Keyspace, nodes: 4, ..THREE },
+    Setup { name: "linear-cold-n3-5", nodes: 5, ..COLD },
+];
 
 pub(super) const REGIONAL_SETUPS: [Setup; 2] = [
     Setup { name: "linear-n3-3x2", nodes: 6, regions: 3, ..THREE },
     Setup { name: "linear-keyspace-n3-3x2", scope: Scope::Keyspace, nodes: 6, regions: 3, ..THREE },
 ];
 
-pub(crate) const SHARDED_SETUPS: [Setup; 5] = {
+pub(crate) const SHARDED_SETUPS: [Setup; 6] = {
     let shards = Setup { is_sharded: true, ..THREE };
     [
         Setup { name: "shards-3", ..shards },
@@ -110,6 +109,7 @@ pub(crate) const SHARDED_SETUPS: [Setup; 5] = {
             regions: 3,
             ..shards
         },
+        Setup { name: "shards-cold-3x1", regions: 3, is_sharded: true, ..COLD },
     ]
 };
 
