@@ -41,6 +41,7 @@ use super::position::{LogPosition, pack_position, unpack_position};
 use super::prewrite::PrewrittenFrame;
 use super::segment::{self, SEGMENT_HEADER_SIZE, SegmentHeader};
 use super::sync_watermark::SyncWatermark;
+use super::unwritten_frames::UnwrittenFrames;
 use super::unwritten_keys::UnwrittenKeys;
 
 /// A buffer that has grown beyond this is freed after it is written, not reused.
@@ -578,6 +579,27 @@ impl Lane {
         let mut frame = taken.or_else(|| self.buffer.lock().frame_at(position))?;
         frame::add_checksums(&mut frame);
         Some(frame)
+    }
+
+    /// Copies the frames that wait behind a failed write, from the start of a transaction on.
+    ///
+    /// # Errors
+    /// A prewritten frame cannot be read.
+    pub(super) fn unwritten_frames(&self) -> io::Result<UnwrittenFrames> {
+        let (mut writer, mut frames) = (self.writer.lock(), UnwrittenFrames::default());
+        let LaneWriter { runs, failed: Some(_), prewritten_key, active, .. } = &mut *writer else {
+            return Ok(frames);
+        };
+        if let Some((segment, file)) = active.as_ref().filter(|_| prewritten_key.is_some()) {
+            let written = SEGMENT_HEADER_SIZE as u32..unpack_position(self.written()).offset;
+            frames.add_from_file(&**file, *segment, written)?;
+        }
+        self.buffer.lock().take(BytesMut::new(), runs);
+        for run in runs {
+            frame::add_checksums(&mut run.bytes);
+            frames.add_run(run)?;
+        }
+        Ok(frames)
     }
 
     /// Whether a write has failed, and no frame that waits for it changes `key`.

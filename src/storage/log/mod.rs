@@ -29,6 +29,7 @@ mod sync_watermark;
 pub(crate) mod syncer;
 pub mod tail;
 pub mod timed_disk;
+mod unwritten_frames;
 mod unwritten_keys;
 
 #[cfg(any(test, feature = "simulation"))]

@@ -112,6 +112,11 @@ impl PrewrittenFrame {
         self.len
     }
 
+    /// Its file, in which it begins at [`OFFSET`].
+    pub(super) fn file(&self) -> &dyn DiskFile {
+        &*self.file
+    }
+
     /// Bytes preallocated for its segment.
     pub(super) fn reserved(&self) -> u32 {
         self.reserved

@@ -50,9 +50,9 @@ impl Log {
     }
 
     /// Calls `visit` with the State and Join records of each intact transaction after `cursor` that
-    /// ends in the last `size` written bytes of its lane, oldest first. Moves `cursor` past them.
-    /// Returns, for each lane that may have had earlier ones, where those end at the latest. Blocks
-    /// on disk I/O.
+    /// ends in the last `size` written bytes of its lane, or waits behind a failed write, oldest
+    /// first. Moves `cursor` past them. Returns, for each lane that may have had earlier ones, where
+    /// those end at the latest. Blocks on disk I/O.
     ///
     /// # Errors
     /// A segment cannot be read, or has been compacted meanwhile.
@@ -64,6 +64,8 @@ impl Log {
     ) -> io::Result<Vec<TxnEnd>> {
         let mut omitted = Vec::new();
         for (lane, state) in self.core.lanes.iter().enumerate() {
+            // Before the files are read, since the write may succeed meanwhile.
+            let unwritten = state.unwritten_frames()?;
             let from = unpack_position(cursor.position(lane));
             let numbers = Vec::from_iter(state.files.read().keys().copied());
             let (mut tail, mut left) = (Vec::new(), size);
@@ -102,6 +104,12 @@ impl Log {
                         read(start, &mut frames)?;
                         records_of(&frames).inspect(|it| visit(TxnEnd { lane, position }, it));
                     }
+                    cursor.0.insert(lane, position);
+                }
+            }
+            for (position, frames) in unwritten.txns() {
+                if position > cursor.position(lane) {
+                    records_of(frames).inspect(|it| visit(TxnEnd { lane, position }, it));
                     cursor.0.insert(lane, position);
                 }
             }

@@ -396,6 +396,46 @@ fn frames_that_the_disk_refuses_are_read_from_memory() {
 }
 
 #[test]
+fn transactions_behind_a_failed_write_are_read_once() {
+    let disk = SimDisk::default();
+    let log = started(&disk, FsyncPolicy::Always);
+    let frames_of = |records: &[Vec<u8>]| {
+        let mut frames = bytes::BytesMut::new();
+        for record in records {
+            frame::append(&mut frames, FrameKind::State, VnodeId(0), |out| {
+                out.extend_from_slice(record)
+            });
+        }
+        frames
+    };
+    let txns = Vec::from_iter((0..6).map(|nth| vec![vec![nth; 300], vec![nth + 100; 300]]));
+    let (vnodes, mut cursor) = ([VnodeId(0)].into_iter(), TailCursor::default());
+    let prewritten = log.prewrite(VnodeId(0), &txns[2][0]).unwrap();
+    log.append_txn(vnodes.clone(), TxnFrames::Owned(frames_of(&txns[0])), &[]);
+    log.sync().unwrap();
+    disk.fail_writes(true);
+    put(&log, 0, b"stuck").unwrap_err();
+    log.append_txn(vnodes.clone(), TxnFrames::Owned(frames_of(&txns[1])), &[]);
+    log.append_prewritten(vnodes.clone(), prewritten, &frames_of(&txns[2][1..]));
+    for txn in &txns[3..] {
+        log.append_txn(vnodes.clone(), TxnFrames::Borrowed(&frames_of(txn)), &[]);
+    }
+    let mut last = || {
+        let mut found = Vec::new();
+        let keep = |_, all: &[&[u8]]| found.push(Vec::from_iter(all.iter().map(|it| it.to_vec())));
+        log.read_last_txns(u64::MAX, &mut cursor, keep).unwrap();
+        found
+    };
+    assert_eq!(last(), txns);
+    assert!(last().is_empty());
+    disk.fail_writes(false);
+    eventually("written again", || log.write_error().is_none());
+    log.append_txn(vnodes, TxnFrames::Owned(frames_of(&txns[0])), &[]);
+    log.sync().unwrap();
+    assert_eq!(last(), txns[..1]);
+}
+
+#[test]
 fn full_disk_is_detected_before_a_write_fails() {
     let disk = SimDisk::default();
     let log = started(&disk, FsyncPolicy::Everysec);
