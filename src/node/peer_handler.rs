@@ -44,6 +44,7 @@ use super::cluster::capabilities::Capability;
 use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
 use super::common::batch::{Batch, REUSED_SIZE_MAX};
+use super::engine::data_loss::LogOutage;
 use super::read_reports::record_report;
 use super::repair::check_reply::IncomingCheck;
 use super::replication::pending_rpc::PendingRpc;
@@ -68,8 +69,9 @@ struct LinkReader {
     permits: Permits,
     scanner: RequestScanner,
     reply: Reply,
-    /// Whether this link's handshake announced that this node is not quorum-eligible.
-    announced_lossy: bool,
+    /// The outage of the WAL during which the link came up. Its handshake has then announced that
+    /// this node is not quorum-eligible.
+    announced_outage: Option<LogOutage>,
     /// Whether the batch must be acknowledged at once, even if it contains no write.
     must_ack: bool,
     /// Whether the peer's stream has no backlog that other messages could overtake.
@@ -153,7 +155,8 @@ impl PeerHandler for NodePeerHandler {
                     .into(),
             );
         }
-        if node.engine.is_ignoring_changes() && !announced.is_lossy {
+        let announced_outage = node.engine.log_outages.current();
+        if announced_outage.is_some() && !announced.is_lossy {
             return Err(
                 "handshake rejected: the WAL became unwritable during the handshake; reconnecting"
                     .into(),
@@ -164,7 +167,7 @@ impl PeerHandler for NodePeerHandler {
             permits: Permits::default(),
             scanner: RequestScanner::new(),
             reply: Reply::default(),
-            announced_lossy: announced.is_lossy,
+            announced_outage,
             must_ack: false,
             is_stream_live: false,
             is_void: false,
@@ -299,13 +302,15 @@ impl PeerHandler for NodePeerHandler {
         let may_delay_ack = !reader.must_ack && !reader.batch.early_replies.is_empty();
         let must_ack = std::mem::take(&mut reader.must_ack) || messages.change_count() > 0;
         let must_ack = must_ack && !reader.is_void;
-        if must_ack && (is_durable || reader.announced_lossy) {
+        // A peer that expects no durability from this node must not wait for it either.
+        let may_ack =
+            is_durable || node.engine.log_outages.may_drop_writes(reader.announced_outage);
+        if must_ack && may_ack {
             let to = reader.batch.to(index);
             node.replication.acknowledge_to(index, upto, to);
             to.is_awaited |= !may_delay_ack;
         }
-        // A peer that expects no durability from this node must not wait for it either.
-        let waited = if is_durable || reader.announced_lossy { waited } else { Vec::new() };
+        let waited = if may_ack { waited } else { Vec::new() };
         // A commit also spills for what was loaded.
         if node.engine.is_committed(&reader.batch) && reader.batch.added_size == 0 {
             if must_ack && is_durable {
@@ -327,7 +332,7 @@ impl PeerHandler for NodePeerHandler {
                 }
                 // Keep the link: the peer expects no durability from this node, and without links
                 // this node would consider itself alone and serve stale data.
-                Err(_) if reader.announced_lossy && node.engine.is_ignoring_changes() => {
+                Err(_) if node.engine.log_outages.may_drop_writes(reader.announced_outage) => {
                     node.replication.record_waiting_committed(index, &waited);
                 }
                 Err(_) => node.replication.close_link(index),
@@ -822,7 +827,7 @@ impl Node {
     fn merge_in_background(&self, reader: &LinkReader, peer: MemberIndex, complete: PartialRecord) {
         let repair = self.repair.clone();
         let pass_on = move |vnode| repair.gc.schedule_propagation(vnode);
-        let link = (reader.announced_lossy, reader.waiting.clone());
+        let link = (reader.announced_outage, reader.waiting.clone());
         self.executor.receiver.merge_large_record(peer, complete, link, pass_on);
     }
 

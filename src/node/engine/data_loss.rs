@@ -1,7 +1,7 @@
 //! Data loss in the WAL: what each vnode may have lost, and which vnodes are therefore not served.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kvorum_anti_entropy::recovery::LossExtent;
 use kvorum_base::id::VnodeId;
@@ -76,6 +76,32 @@ impl DamagedVnodes {
     }
 }
 
+/// One period in which the WAL is not writable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct LogOutage(u64);
+
+/// Counts the beginnings and ends of such periods, so it is odd during one.
+#[derive(Debug, Default)]
+pub(crate) struct LogOutages(AtomicU64);
+
+impl LogOutages {
+    /// Begins an outage, or ends the present one.
+    pub(crate) fn toggle(&self) {
+        self.0.fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub(crate) fn current(&self) -> Option<LogOutage> {
+        let count = self.0.load(Ordering::Acquire);
+        (count % 2 == 1).then_some(LogOutage(count))
+    }
+
+    /// Whether a link that has announced this outage may acknowledge writes that are not stored.
+    /// Before it and after it, the peer counts on them.
+    pub(crate) fn may_drop_writes(&self, announced: Option<LogOutage>) -> bool {
+        announced.is_some() && announced == self.current()
+    }
+}
+
 impl Engine {
     /// The number of vnodes that are not served because their WAL lost records.
     pub(crate) fn vnodes_damaged(&self) -> usize {
@@ -84,6 +110,6 @@ impl Engine {
 
     /// Whether replicated writes are currently not stored.
     pub(crate) fn is_ignoring_changes(&self) -> bool {
-        self.is_ignoring_changes.load(Ordering::Acquire)
+        self.log_outages.current().is_some()
     }
 }

@@ -38,7 +38,7 @@ use kvorum_storage::node_state::NodeState;
 use kvorum_storage::store::Store;
 use kvorum_storage::store::spill_backlog::SpillBacklog;
 
-use data_loss::DamagedVnodes;
+use data_loss::{DamagedVnodes, LogOutages};
 use defragmenter::Defragmenter;
 use jobs::{BackgroundJob, JobStats};
 use maintenance::Maintenance;
@@ -158,8 +158,8 @@ pub struct Engine {
     pub(super) log: Option<Arc<Log>>,
     pub(super) node_state: Arc<NodeState>,
     pub(super) damaged: DamagedVnodes,
-    /// Whether the WAL is not writable, so that replicated writes are not stored.
-    pub(super) is_ignoring_changes: AtomicBool,
+    /// While the WAL is not writable, replicated writes are not stored.
+    pub(super) log_outages: LogOutages,
     /// Whether its `linear` group could commit only with a follower whose disk is full.
     pub(super) needs_full_follower: AtomicBool,
     /// Whether the end of a data loss is being persisted.
@@ -207,7 +207,7 @@ impl Engine {
             store,
             log,
             node_state,
-            is_ignoring_changes: AtomicBool::new(false),
+            log_outages: LogOutages::default(),
             needs_full_follower: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),

@@ -122,7 +122,7 @@ impl RepairService {
         match (error, self.engine.is_ignoring_changes()) {
             (Some(why), false) => {
                 error!(why, "WAL is not writable; rejecting writes, still serving reads");
-                self.engine.is_ignoring_changes.store(true, Ordering::Release);
+                self.engine.log_outages.toggle();
                 self.pending_sync.update(|pending, out| pending.on_wal_writable(false, out));
                 self.cluster.update_local_state(&self.engine);
                 // A link on which a write was dropped must not acknowledge anything more. The next
@@ -136,7 +136,7 @@ impl RepairService {
                 // Start recovery first, or the node would briefly be eligible despite the writes
                 // that it missed.
                 self.begin_recovery(&DataLoss::unacknowledged());
-                self.engine.is_ignoring_changes.store(false, Ordering::Release);
+                self.engine.log_outages.toggle();
                 self.pending_sync.update(|pending, out| pending.on_wal_writable(true, out));
                 self.cluster.update_local_state(&self.engine);
                 self.replication.broadcast_status(&self.engine);

@@ -178,6 +178,45 @@ fn replica_whose_disk_fills_up_acknowledges_only_what_it_stores() {
     });
 }
 
+/// New nodes of level `quorum` announce in their handshakes that they do not count yet.
+#[test]
+fn large_write_to_full_disks_is_not_acknowledged_on_links_from_a_recovery() {
+    simulate(|| {
+        for commands in ["HSET hash field LONG", "MULTI;HSET hash field LONG;SET key 1;EXEC"] {
+            let cluster = &start(3, QUORUM, "--segment-size 1mb");
+            [2, 3].into_iter().for_each(|node| cluster.set_disk_full(node, true));
+            let (mut client, long) = (cluster.client(1), random_text(3 << 20));
+            let send = |words: &str| client.run(&words.replace("LONG", &long)).expect("a reply");
+            let reply = Vec::from_iter(commands.split(';').map(send)).pop().unwrap();
+            assert_eq!(reply.error_code(), Some("UNCERTAIN"), "{commands}: {reply:?}");
+        }
+    });
+}
+
+/// Only the coordinator's memory has it, from which the replicas are repaired.
+#[test]
+fn transaction_that_overruns_the_disk_stays_whole_when_its_coordinator_crashes() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--segment-size 1mb");
+        let script = "for i = 1, 60 do redis.call('SET', i, ARGV[1]) end";
+        run(cluster, 1, "SET other 1");
+        settle();
+        slow_down_links();
+        cluster.set_disk_full(1, true);
+        let reply = cluster.client(1).call(&["EVAL", script, "0", &random_text(50_000)]);
+        assert!(reply.is_err(), "the connection closes: {reply:?}");
+        until("a replica has a key", WITHIN, || {
+            let has_any = |node| replica_size(cluster, node) != Value::Integer(1);
+            [2, 3].into_iter().any(has_any).then_some(()).ok_or_else(String::new)
+        });
+        cluster.kill(1);
+        cluster.set_disk_full(1, false);
+        cluster.restart(1);
+        await_equal(cluster);
+        assert_eq!(replica_size(cluster, 1), Value::Integer(61));
+    });
+}
+
 #[test]
 fn exchange_sends_no_entries_to_a_full_disk() {
     simulate(|| {

@@ -23,6 +23,7 @@ use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use super::merge::MergeResult;
 use crate::cluster::capabilities::Capability;
+use crate::engine::data_loss::LogOutage;
 use crate::request::Executor;
 
 /// Keepalive interval: a peer that receives nothing for longer may time the write out.
@@ -64,14 +65,13 @@ impl ReplicaReceiver {
         Some(PartialRecord { position, vnode, size, record, is_holding: true })
     }
 
-    /// Merges a fully received record from `peer`. `may_drop` is whether the peer knows that this
-    /// node may store nothing. `propagate` is called if no other node will send the record to the
-    /// other replicas.
+    /// Merges a fully received record from `peer`, which knows that this node stores nothing during
+    /// `outage`. `propagate` is called if no other node will send the record to the other replicas.
     pub(crate) fn merge_large_record(
         &self,
         peer: MemberIndex,
         complete: PartialRecord,
-        (may_drop, waiting): (bool, SharedWaitingRecords),
+        (outage, waiting): (Option<LogOutage>, SharedWaitingRecords),
         propagate: impl FnOnce(VnodeId) + Send + 'static,
     ) {
         let Some(node) = self.executor.upgrade() else { return };
@@ -99,6 +99,7 @@ impl ReplicaReceiver {
                 // The other replicas may have run their exchanges in the meantime.
                 propagate(vnode);
             }
+            let may_drop = node.engine.log_outages.may_drop_writes(outage);
             let is_done = !merged.lacks_base && (merged.is_stored || may_drop);
             node.replication.end_large_merge(peer, position, is_done);
             if is_done && is_holding && held.lock().end_background_txn() {
