@@ -99,13 +99,16 @@ impl Maintenance {
 }
 
 impl Engine {
-    /// Frees flushed keys and spills what exceeds a lowered limit, forever, yielding to clients.
+    /// Frees flushed keys and spills what exceeds the limit, forever, yielding to clients.
     pub(crate) async fn lazy_free_loop(&self) {
         loop {
             sleep(FREE_EVERY).await;
             self.idle.wait().await;
             let groups = self.attached();
             for store in groups.iter().map(|group| &group.store).chain([&self.store]) {
+                if !self.is_loading() {
+                    SpillBacklog::begin_if_excessive(store);
+                }
                 while store.free_batch() || SpillBacklog::step(store) {
                     yield_now().await;
                 }

@@ -1,7 +1,7 @@
-//! Spills the excess that a lower budget leaves, in short steps.
+//! Spills the excess that a lower budget or a large transaction leaves, in short steps.
 //!
-//! No client has caused it, so none pays for it: meanwhile a request spills only what has been added
-//! since the last step.
+//! Later clients have not caused it, so none pays for it: meanwhile a request spills only what has
+//! been added since the last step.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -15,6 +15,9 @@ use crate::log::CommitPoint;
 
 /// A smaller store is swept by the next requests.
 const STORE_SIZE_MIN: usize = 4 << 20;
+
+/// So is an excess of less than the target divided by this.
+const EXCESS_DIVISOR: usize = 4;
 
 /// The buckets that a step visits and the bytes that it frees, at most: about a millisecond.
 const STEP_BUCKETS: usize = 1_024;
@@ -31,6 +34,8 @@ pub struct SpillBacklog {
     /// The steps since the last one that found anything.
     futile_steps: AtomicUsize,
     eviction_waits: AtomicUsize,
+    /// The memory in use at the last [excess](Self::begin_if_excessive), until that is gone.
+    excess_level: AtomicUsize,
 }
 
 impl SpillBacklog {
@@ -47,9 +52,26 @@ impl SpillBacklog {
         }
     }
 
+    /// The same if requests have left much more than they spill. An excess that cannot be spilled is
+    /// tried again only when it has grown.
+    pub fn begin_if_excessive(store: &Store) {
+        if !store.sweep.can_spill() || store.eviction.replaces_spilling() {
+            return;
+        }
+        let ((target, _), used, backlog) =
+            (store.spill_target(), store.used(), &store.sweep.backlog);
+        if used <= target + target / EXCESS_DIVISOR {
+            backlog.excess_level.store(0, Ordering::Relaxed);
+        } else if backlog.level() == 0
+            && backlog.excess_level.fetch_max(used, Ordering::Relaxed) < used
+        {
+            SpillBacklog::begin(store);
+        }
+    }
+
     /// Spills a part of the backlog. Returns `false` if there is nothing to do for now.
     pub fn step(store: &Store) -> bool {
-        let SpillBacklog { level, futile_steps, eviction_waits } = &store.sweep.backlog;
+        let SpillBacklog { level, futile_steps, eviction_waits, .. } = &store.sweep.backlog;
         let Some(log) = store.log().filter(|_| store.sweep.backlog.level() > 0) else {
             return false;
         };

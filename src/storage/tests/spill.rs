@@ -735,3 +735,18 @@ fn excess_of_a_lowered_budget_is_spilled_in_steps_and_not_by_requests() {
     assert!(store.used() <= store.memory_limit(), "{}", store.used());
     assert_eq!(get(&store, vnode_of(7), &name(7)).0, Some(value(7, 500)));
 }
+
+#[test]
+fn large_excess_becomes_a_backlog_without_a_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = started_store(dir.path());
+    (0..20_000)
+        .for_each(|number| put(&store, vnode_of(number), &name(number), &value(number, 500)));
+    store.set_budget(store.used() as u64);
+    SpillBacklog::begin_if_excessive(&store);
+    assert!(!SpillBacklog::step(&store), "requests spill a small excess");
+    store.set_budget(4 << 20);
+    SpillBacklog::begin_if_excessive(&store);
+    while SpillBacklog::step(&store) {}
+    assert!(store.used() <= store.memory_limit(), "{}", store.used());
+}
