@@ -363,7 +363,9 @@ impl Store {
         let size = self.read_unless_busy(vnode, now, || 0, size_in);
         // Eviction can free the memory of the other keys.
         let keys = if self.eviction.is_active() { 0 } else { key_memory_min(self) };
-        keys + size <= self.sweep.budget().max(self.spill_lower_bound())
+        // The other stores that share the budget can spill too.
+        let budget = self.sweep.budget().max(self.sweep.total_budget.load(Ordering::Relaxed));
+        keys + size <= budget.max(self.spill_lower_bound())
     }
 
     /// Whether the store is over its memory budget, or has been.

@@ -106,6 +106,25 @@ fn collection_can_outgrow_maxmemory_but_a_string_cannot() {
     assert_eq!(client.run("DEL s").expect("an answer"), Value::Integer(1));
 }
 
+/// Its shard has a sixteenth of the limit when the others are full.
+#[test]
+fn string_in_a_shard_may_grow_within_the_whole_limit() {
+    let args = "--level linear --vnodes 64 --maxmemory 4mb";
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args(args));
+    let mut client = patient_client(&cluster, 1);
+    for nth in 0..12 {
+        let set = [b"SET".to_vec(), nth.to_string().into_bytes(), noise(nth, 1_200_000)];
+        until("its shard has a leader", SOON, || match client.call(&set).expect("an answer") {
+            Value::Error(why) => Err(why),
+            _ => Ok(()),
+        });
+    }
+    for nth in 0..12 {
+        let reply = client.run(&format!("APPEND {nth} x")).expect("an answer");
+        assert_eq!(reply, Value::Integer(1_200_001), "key {nth}");
+    }
+}
+
 /// A pool of connections must not keep the buffers of its largest replies.
 #[test]
 fn resting_connections_free_their_buffers() {
