@@ -4,6 +4,7 @@
 //! until the metadata group has updated it ([`kvorum_meta::contract_change`]), because other nodes
 //! may still use that one.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smallvec::SmallVec;
@@ -22,6 +23,7 @@ use kvorum_meta::contract_change::{ContractReport, PrefixCheck};
 use kvorum_ring::contract::Contract;
 use kvorum_ring::database::keyspace_vnode;
 use kvorum_ring::key_placement::KeyPlacement;
+use kvorum_ring::keyspace_ring::first_vnode;
 use kvorum_ring::topology::{Epoch, Topology};
 
 use super::Cluster;
@@ -99,12 +101,18 @@ impl Cluster {
         self.active_contracts.contracts.has_keyspaces() || !self.key_placement().is_main_ring_only()
     }
 
-    /// Whether a request may touch keys on a keyspace ring.
+    /// Adds to `rings` the keyspace rings whose keys a request may touch, each as its first vnode.
     #[inline]
-    pub fn uses_keyspace_ring(&self, request: &Request<'_>) -> bool {
-        self.key_placement().uses_keyspace_rings()
-            && (matches!(request.spec.run, ExecKind::FanOut(_))
-                || keys_of(request).any(|key| keyspace_vnode(key).is_some()))
+    pub fn add_keyspace_rings(&self, request: &Request<'_>, rings: &mut BTreeSet<u16>) {
+        let placement = self.key_placement();
+        if !placement.uses_keyspace_rings() {
+            return;
+        }
+        let ring_of = |vnode| placement.ring_at(vnode).map(|ring| first_vnode(Some(ring)));
+        match request.spec.run {
+            ExecKind::FanOut(_) => rings.extend(self.used_vnodes().filter_map(ring_of)),
+            _ => rings.extend(keys_of(request).filter_map(keyspace_vnode).filter_map(ring_of)),
+        }
     }
 
     /// Whether a key of the request is moving to another ring, or has moved since its stored name

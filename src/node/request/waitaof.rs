@@ -13,6 +13,7 @@
 //! topology's epoch if it has ever changed: `+1 5` or `+1 5 7`. Each 64 members take one number:
 //! `+1 5,0,1 7`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use kvorum_coordinator::reachability::Reachability;
 use kvorum_peer::message::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_ring::contract::majority;
+use kvorum_ring::keyspace_ring::first_vnode;
 use kvorum_ring::topology::Epoch;
 use kvorum_ring::topology::groups::GroupSpec;
 use kvorum_runtime::task::{spawn, spawn_blocking};
@@ -85,19 +87,19 @@ fn decode_nodes(text: &str, ranked: &[MemberIndex]) -> Option<MemberSet> {
 impl Executor {
     /// Waits until `wanted` replicas, or with `must_sync` disks, hold all earlier writes, or until
     /// `until`, and returns the count. `is_cancelled` reports that the client has stopped waiting.
-    /// With `includes_keyspace_rings`, keyspace rings count too; they may have fewer replicas.
+    /// Besides the main ring, the keyspace rings with the first vnodes `rings` count.
     pub async fn wait_for_copies(
         &self,
         wanted: usize,
         must_sync: bool,
-        includes_keyspace_rings: bool,
+        rings: &BTreeSet<u16>,
         until: Option<Instant>,
         is_cancelled: impl Fn() -> bool,
     ) -> usize {
         let mut disks = 0;
         loop {
             // `until` may cut the last count short; an earlier, higher count is still valid.
-            disks = disks.max(self.count_copies(must_sync, includes_keyspace_rings, until).await);
+            disks = disks.max(self.count_copies(must_sync, rings, until).await);
             let is_late = until.is_some_and(|until| Instant::now() + RETRY_PAUSE >= until);
             if disks >= wanted || is_cancelled() {
                 return disks;
@@ -134,13 +136,13 @@ impl Executor {
     async fn count_copies(
         &self,
         must_sync: bool,
-        includes_keyspace_rings: bool,
+        rings: &BTreeSet<u16>,
         until: Option<Instant>,
     ) -> usize {
         let routes = &self.cluster.routes;
         let counts = |vnode: &VnodeId| {
-            (includes_keyspace_rings || vnode.0 < routes.main_vnodes())
-                && !self.groups.contains(*vnode)
+            let ring = self.cluster.key_placement().ring_at(*vnode);
+            (ring.is_none() || rings.contains(&first_vnode(ring))) && !self.groups.contains(*vnode)
         };
         if !self.cluster.used_vnodes().any(|vnode| counts(&vnode)) {
             return usize::MAX;

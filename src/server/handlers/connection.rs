@@ -105,7 +105,8 @@ fn reset(session: &mut Session, out: &mut Reply) {
     session.select(Database::FIRST);
     session.reply_mode = ReplyMode::On;
     session.end_multi();
-    (session.min_w, session.wrote_keyspace_ring, session.wrote_linear) = (None, false, false);
+    (session.min_w, session.wrote_linear) = (None, false);
+    session.written_rings.clear();
     let mut attributes = session.client.attributes.lock();
     attributes.name.clear();
     attributes.protocol = 2;

@@ -146,7 +146,7 @@ impl Session {
     /// Records the W of a write, which bounds what WAIT may report.
     pub(crate) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
         let w = server.node.cluster.min_w_for(request);
-        self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
+        server.node.cluster.add_keyspace_rings(request, &mut self.written_rings);
         self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
         self.wrote_linear = self.wrote_linear
             || server.node.executor.router.locator.is_linear(request)

@@ -30,6 +30,7 @@ mod subscription_wait;
 pub(super) mod subscriptions;
 pub(super) mod tracking;
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -156,8 +157,8 @@ pub(super) struct Session {
     pub(super) closing: bool,
     /// The smallest W that any of its writes was sent with; `None` before the first.
     pub(super) min_w: Option<u8>,
-    /// Whether it has written to a keyspace ring.
-    pub(super) wrote_keyspace_ring: bool,
+    /// The keyspace rings that it has written to, each as its first vnode.
+    pub(super) written_rings: BTreeSet<u16>,
     /// Whether it has written to a key of level `linear`.
     pub(super) wrote_linear: bool,
     pub(super) replies: Arc<ReplyQueue>,
@@ -373,7 +374,7 @@ impl Session {
             publishes_remotely: false,
             closing: false,
             min_w: None,
-            wrote_keyspace_ring: false,
+            written_rings: BTreeSet::new(),
             wrote_linear: false,
             replies: client.replies.clone(),
             blocked: None,

@@ -115,6 +115,24 @@ fn wait_counts_replicas_in_other_regions() {
 }
 
 #[test]
+fn wait_counts_only_the_rings_that_its_connection_has_written() {
+    simulate(|| {
+        let cluster = &Cluster::with(two_regions(""));
+        for keyspace in ["cart: HOME any", "user: REGIONS eu"] {
+            await_reply(cluster, 1, &format!("KV.KEYSPACE CREATE {keyspace}"), &Value::ok());
+        }
+        ["cart:a", "user:a"]
+            .into_iter()
+            .for_each(|key| await_reply(cluster, 1, &format!("SET {key} 1"), &Value::ok()));
+        let mut client = cluster.client(1);
+        for (key, replicas) in [("cart:a", 5), ("user:a", 2)] {
+            assert_eq!(client.run(&format!("SET {key} 2")).unwrap(), Value::ok());
+            assert_eq!(client.run("WAIT 5 8000").unwrap(), Value::Integer(replicas), "{key}");
+        }
+    });
+}
+
+#[test]
 fn home_any_refuses_to_hand_out_a_job_in_each_region() {
     simulate(|| {
         let cluster = &Cluster::with(two_regions("--home any"));
