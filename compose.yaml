@@ -42,7 +42,7 @@ x-settings: &settings
   KVORUM_CLUSTER: compose
   # The initial members. The other nodes join them.
   KVORUM_MEMBERS: 1=kvorum1:6379,2=kvorum2:6380,3=kvorum3:6381
-  # A removed node that is started again wipes its data and rejoins.
+  # A node that knows of its removal rejoins without its data when it is restarted.
   KVORUM_REJOIN: "yes"
   # The address advertised to cluster-aware clients, instead of the host names.
   KVORUM_ANNOUNCE_CLIENT: ${KVORUM_ANNOUNCE_CLIENT:-}
