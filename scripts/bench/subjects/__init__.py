@@ -8,6 +8,7 @@ from bench.options import Options
 from bench.subjects import (
     builtin,
     cache,
+    documents,
     etcd,
     failover,
     healing,
@@ -55,6 +56,7 @@ SUBJECTS = {
     "programs": Subject(programs.one_node, "valkey replay_load"),
     "programs-three": Subject(programs.three_nodes, "valkey replay_load"),
     "sweep": Subject(sweep.run, "valkey replay_load"),
+    "documents": Subject(documents.run, "replay_load"),
     "transactions": Subject(transactions.run, "valkey valkey-benchmark", is_documented=False),
     "collections": Subject(builtin.collections, "redis redis-benchmark", is_documented=False),
     "builds": Subject(builtin.builds, "redis-benchmark", is_documented=False),
