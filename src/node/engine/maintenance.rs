@@ -105,8 +105,9 @@ impl Engine {
             sleep(FREE_EVERY).await;
             self.idle.wait().await;
             let groups = self.attached();
-            for store in groups.iter().map(|group| &group.store).chain([&self.store]) {
-                if !self.is_loading() {
+            for engine in groups.iter().map(|group| &**group).chain([self]) {
+                let store = &engine.store;
+                if !engine.is_loading() {
                     SpillBacklog::begin_if_excessive(store);
                 }
                 while store.free_batch() || SpillBacklog::step(store) {
