@@ -178,6 +178,11 @@ fn group_delivers_the_entries_of_both_sides_after_a_partition() {
     assert_eq!(run_until_accepted(&mut minority, "XGROUP CREATE s g $ MKSTREAM"), Value::ok());
     let mut minority = cluster.client(1);
     cluster.partition(&[1], &[2, 3]);
+    // A write that n2 still forwarded to n1 would be uncertain, and close its connection.
+    until("n2 has noticed", SOON, || match majority.info("peers", "connected_peers") {
+        Ok(count) if count == "1" => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
     run_until_accepted(&mut minority, "XADD s 5 f minority");
     for words in ["XADD s 5 f twin", "XADD s 9 f majority"] {
         run_until_accepted(&mut majority, words);
