@@ -124,19 +124,22 @@ fn change_each<'a>(
     let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Hash)?;
-    let mut touched: HashMap<&[u8], FieldState<'_>> = HashMap::with_capacity(names.len());
+    let mut touched: HashMap<&[u8], (FieldState<'_>, bool)> = HashMap::with_capacity(names.len());
     let mut edits = Vec::with_capacity(names.len());
     call.reply.array(names.len());
     for &name in names {
-        let state = touched.entry(name).or_insert_with(|| fields.get(name));
+        let (state, is_set) = touched.entry(name).or_insert_with(|| (fields.get(name), false));
         let code = if state.is_none() { NO_FIELD } else { update(state) };
         call.reply.integer(code);
         match state {
-            Some(field) if code == UPDATED => edits.push(Edit::Set {
-                name: name.into(),
-                value: Cow::Owned(field.value.to_vec()),
-                expire_at: field.expire_at,
-            }),
+            // One command gives a field one TTL, however often it is named.
+            Some(field) if code == UPDATED && !std::mem::replace(is_set, true) => {
+                edits.push(Edit::Set {
+                    name: name.into(),
+                    value: Cow::Owned(field.value.to_vec()),
+                    expire_at: field.expire_at,
+                })
+            }
             None if code == DELETED => edits.push(Edit::remove(name)),
             _ => {}
         }

@@ -104,6 +104,7 @@ pub(crate) struct LeafContext<'a> {
 
 /// An element's name, without its type.
 #[derive(Clone, Copy, Debug)]
+#[repr(usize)] // At an odd offset, each move of a derived name would stall store forwarding.
 pub(crate) enum ElementName<'a> {
     Explicit(&'a [u8]),
     /// A list element's name, derived from its position and dot.

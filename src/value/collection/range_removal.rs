@@ -7,8 +7,9 @@ use crate::view::ValueKind;
 
 use super::Collection;
 use super::cell::{digest_of, score_of};
-use super::leaf::{Cell, CellUpdate, Leaf, LeafContext};
+use super::leaf::{Cell, Leaf, LeafContext};
 use super::score_index::compare_members;
+use super::update::remove_adjacent_members;
 
 /// A place in the order of a sorted set or, with a score of zero, of a list.
 pub(crate) type SortKey = (f64, OwnedName);
@@ -128,12 +129,8 @@ impl Collection {
             let batch = indexes.start..indexes.start + BATCH_LEN.min(indexes.len() - done);
             self.for_each_member(batch, |name| names.push(OwnedName::from_slice(name)));
             self.prefetch(names.iter().map(|name| &name[..]));
-            for name in names.drain(..) {
-                self.update(&name, |cell| {
-                    cell.into_iter().for_each(|cell| visit(&name, cell));
-                    CellUpdate::Remove
-                });
-            }
+            remove_adjacent_members(self, indexes.start, &names, &mut visit);
+            names.clear();
         }
     }
 

@@ -117,6 +117,9 @@ impl Collection {
             let (leaf, start) = (self.chunks.run(position), self.offset(position, within));
             let context = LeafContext { kind: self.kind, actors: &self.actors };
             let (taken, mut end) = (count.min(leaf.count as usize - within), start);
+            if let Some(next) = self.chunks.next(position).filter(|_| taken < count) {
+                self.chunks.run(next).prefetch();
+            }
             for _ in 0..taken {
                 let LeafItem { name, cell, end: next } = leaf.view().item_inlined(context, end);
                 if let Some(cached) = &mut self.cached_digest {
@@ -408,4 +411,29 @@ impl Collection {
             self.update(&name, |_| new);
         }
     }
+}
+
+/// Removes the members of a sorted set that have the ranks from `rank` on, and visits each. The
+/// score index drops them in one step.
+pub(super) fn remove_adjacent_members(
+    all: &mut Collection,
+    rank: usize,
+    names: &[OwnedName],
+    visit: &mut dyn FnMut(&[u8], &Cell<'_>),
+) {
+    if let Some(index) = &mut all.score_index {
+        index.remove_range(rank, names.len());
+    }
+    for name in names {
+        let (place, cell) = all.locate(name);
+        let cell = cell.expect("the score index has only members");
+        visit(name, &cell);
+        if let Some(at) = expiry_of(&cell) {
+            all.remove_expiry(name, at);
+        }
+        if !all.write(name, &place, &CellUpdate::Remove) {
+            all.rebalance(place.position, place.start);
+        }
+    }
+    all.refresh_next_expiry();
 }
