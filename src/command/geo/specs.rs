@@ -10,7 +10,7 @@ use crate::spec::{CommandFn, ExecKind, Spec};
 use super::search;
 
 use Access::{Exposed, Ow, Ro, Rw, Update};
-use Flag::{Blind, BuildsCollection, Denyoom, Movablekeys, Readonly, Write};
+use Flag::{Blind, BuildsCollection, Denyoom, LogsStoredData, Movablekeys, Readonly, Write};
 
 const fn geo_spec(name: &'static str, arity: i32, flags: &[Flag], run: CommandFn) -> Spec {
     Spec::new(name, arity, ExecKind::Slot(run)).flags(flags, &[AclCategory::Geo])
@@ -29,7 +29,7 @@ const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro, Exposed])];
 
 /// These commands mostly only search, so they lack `BuildsCollection`, which would move every
 /// search of a large set to another thread.
-const RADIUS_FLAGS: &[Flag] = &[Write, Denyoom, Movablekeys];
+const RADIUS_FLAGS: &[Flag] = &[Write, Denyoom, Movablekeys, LogsStoredData];
 
 const SEARCH_COST: &str =
     "O(N+log(M)) in the number of members in and around the area, and in the sorted set";

@@ -13,7 +13,7 @@ use crate::spec::{CommandFn, ExecKind, Spec};
 use super::{compound, expiry};
 
 use Access::{Delete, Exposed, Insert, Ro, Rw, Update};
-use Flag::{Blind, Denyoom, Fast, Readonly, Write};
+use Flag::{Blind, Denyoom, Fast, LogsStoredData, Readonly, Write};
 
 const fn hash_spec(name: &'static str, arity: i32, flags: &[Flag], run: CommandFn) -> Spec {
     Spec::new(name, arity, ExecKind::Slot(run)).flags(flags, &[AclCategory::Hash])
@@ -43,7 +43,7 @@ const fn hexpire_spec(
     args: &'static [Arg],
     summary: &'static str,
 ) -> Spec {
-    let spec = hash_spec(name, -6, &[Write, Fast], run).keys(UPDATE_KEY);
+    let spec = hash_spec(name, -6, &[Write, Fast, LogsStoredData], run).keys(UPDATE_KEY);
     with_docs(spec.args(args), "7.4.0", PER_NAMED, summary)
 }
 
@@ -120,7 +120,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete])])
         .docs(CommandGroup::Hash, "8.0.0", PER_NAMED, "Reads fields of a hash and deletes them")
         .args(&[KEY, FIELD_LIST]),
-    hash_spec("hgetex", -5, &[Write, Fast], compound::hgetex)
+    hash_spec("hgetex", -5, &[Write, Fast, LogsStoredData], compound::hgetex)
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Update])
             .notes("Counts as a write, since its options modify TTLs")])
         .docs(
@@ -233,7 +233,7 @@ pub(crate) const SPECS: &[Spec] = &[
         &[KEY, Arg::unix_time("unix-time-milliseconds"), CONDITION, FIELD_LIST],
         "Makes hash fields expire at a Unix time in milliseconds",
     ),
-    hash_spec("hpersist", -5, &[Write, Fast], expiry::hpersist)
+    hash_spec("hpersist", -5, &[Write, Fast, LogsStoredData], expiry::hpersist)
         .keys(UPDATE_KEY)
         .docs(CommandGroup::Hash, "7.4.0", PER_NAMED, "Clears the TTL of hash fields")
         .args(&[KEY, FIELD_LIST]),

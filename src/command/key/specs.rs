@@ -11,7 +11,9 @@ use crate::spec::{CommandFn, ExecKind, ReplyMerge, Spec};
 use super::{dump, expiry, object};
 
 use Access::{Delete, Exposed, Insert, Ow, Rm, Ro, Rw, Update};
-use Flag::{BuildsCollection, Denyoom, Fast, Loading, NoTouch, Readonly, Stale, Write};
+use Flag::{
+    BuildsCollection, Denyoom, Fast, Loading, LogsStoredData, NoTouch, Readonly, Stale, Write,
+};
 
 const KEYSPACE: &[AclCategory] = &[AclCategory::Keyspace];
 
@@ -33,7 +35,9 @@ const fn counting_spec(
 
 /// A command of the EXPIRE family.
 const fn expire_spec(name: &'static str, run: CommandFn, args: &'static [Arg]) -> Spec {
-    key_spec(name, -3, &[Write, Fast], ExecKind::Slot(run)).keys(UPDATE_KEY).args(args)
+    key_spec(name, -3, &[Write, Fast, LogsStoredData], ExecKind::Slot(run))
+        .keys(UPDATE_KEY)
+        .args(args)
 }
 
 /// A command that reads one key's state.
@@ -191,7 +195,7 @@ pub(crate) const SPECS: &[Spec] = &[
         CONSTANT,
         "Reads the Unix time in milliseconds at which a key expires",
     ),
-    key_spec("persist", 2, &[Write, Fast], ExecKind::Slot(expiry::persist))
+    key_spec("persist", 2, &[Write, Fast, LogsStoredData], ExecKind::Slot(expiry::persist))
         .keys(UPDATE_KEY)
         .docs(CommandGroup::Generic, "2.2.0", CONSTANT, "Clears a key's TTL")
         .args(&[KEY]),

@@ -10,7 +10,7 @@ use crate::spec::{ExecKind, Spec};
 use super::blocking;
 
 use Access::{Delete, Exposed, Insert, Ro, Rw, Update};
-use Flag::{Blind, Blocking, Denyoom, Fast, Movablekeys, Readonly, Write};
+use Flag::{Blind, Blocking, Denyoom, Fast, LogsStoredData, Movablekeys, Readonly, Write};
 
 const LISTS: &[AclCategory] = &[AclCategory::List];
 
@@ -175,11 +175,11 @@ pub(crate) const SPECS: &[Spec] = &[
             Arg::integer("num-matches").token("COUNT").optional(),
             Arg::integer("len").token("MAXLEN").optional(),
         ]),
-    list_spec("lmove", 5, &[Write, Denyoom], ExecKind::Slot(list::lmove))
+    list_spec("lmove", 5, &[Write, Denyoom, LogsStoredData], ExecKind::Slot(list::lmove))
         .keys(MOVE)
         .docs(CommandGroup::List, "6.2.0", CONSTANT, "Moves an element from one list to another")
         .args(&[SOURCE, DESTINATION, FROM, TO]),
-    list_spec("rpoplpush", 3, &[Write, Denyoom], ExecKind::Slot(list::rpoplpush))
+    list_spec("rpoplpush", 3, &[Write, Denyoom, LogsStoredData], ExecKind::Slot(list::rpoplpush))
         .keys(MOVE)
         .docs(
             CommandGroup::List,
@@ -218,26 +218,36 @@ pub(crate) const SPECS: &[Spec] = &[
              arrives",
         )
         .args(&[KEYS, TIMEOUT]),
-    list_spec("blmove", 6, &[Write, Denyoom, Blocking], ExecKind::Slot(blocking::blmove))
-        .keys(MOVE)
-        .docs(
-            CommandGroup::List,
-            "6.2.0",
-            CONSTANT,
-            "Moves an element from one list to another, or blocks until an element arrives",
-        )
-        .args(&[SOURCE, DESTINATION, FROM, TO, TIMEOUT]),
-    list_spec("brpoplpush", 4, &[Write, Denyoom, Blocking], ExecKind::Slot(blocking::brpoplpush))
-        .keys(MOVE)
-        .docs(
-            CommandGroup::List,
-            "2.2.0",
-            CONSTANT,
-            "Moves the tail element of a list to the head of another, or blocks until an element \
+    list_spec(
+        "blmove",
+        6,
+        &[Write, Denyoom, LogsStoredData, Blocking],
+        ExecKind::Slot(blocking::blmove),
+    )
+    .keys(MOVE)
+    .docs(
+        CommandGroup::List,
+        "6.2.0",
+        CONSTANT,
+        "Moves an element from one list to another, or blocks until an element arrives",
+    )
+    .args(&[SOURCE, DESTINATION, FROM, TO, TIMEOUT]),
+    list_spec(
+        "brpoplpush",
+        4,
+        &[Write, Denyoom, LogsStoredData, Blocking],
+        ExecKind::Slot(blocking::brpoplpush),
+    )
+    .keys(MOVE)
+    .docs(
+        CommandGroup::List,
+        "2.2.0",
+        CONSTANT,
+        "Moves the tail element of a list to the head of another, or blocks until an element \
              arrives",
-        )
-        .deprecated("6.2.0", "`BLMOVE source destination RIGHT LEFT timeout`")
-        .args(&[SOURCE, DESTINATION, TIMEOUT]),
+    )
+    .deprecated("6.2.0", "`BLMOVE source destination RIGHT LEFT timeout`")
+    .args(&[SOURCE, DESTINATION, TIMEOUT]),
     list_spec("blmpop", -5, &[Write, Blocking, Movablekeys], ExecKind::Slot(blocking::blmpop))
         .keys(&[KeySpec::counted(2, &[Rw, Exposed, Delete])])
         .docs(

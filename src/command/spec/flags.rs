@@ -59,6 +59,9 @@ pub enum Flag {
     /// It rewrites one JSON document, so it may be slow. Kvorum-specific and not reported by
     /// `COMMAND INFO`.
     EditsDocument,
+    /// It may log stored strings or elements again, to move them or change a TTL. Kvorum-specific
+    /// and not reported by `COMMAND INFO`.
+    LogsStoredData,
 }
 
 impl Flag {

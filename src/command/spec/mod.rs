@@ -304,6 +304,12 @@ impl Spec {
         self.flags.has(Flag::BuildsCollection) || self.flags.has(Flag::EditsDocument)
     }
 
+    /// Whether it may log stored values again, so that its arguments do not bound its records.
+    #[inline]
+    pub fn rewrites_values(&self) -> bool {
+        self.builds_value() || self.flags.has(Flag::LogsStoredData)
+    }
+
     /// Whether this is a well-formed MGET, MSET, DEL, UNLINK, EXISTS or TOUCH of several keys.
     #[inline]
     pub fn is_multi_key(&self, args: &[&[u8]]) -> bool {

@@ -9,7 +9,7 @@ use crate::spec::{ExecKind, Spec};
 use super::{bitmap, bitmap_field};
 
 use Access::{Exposed, Ow, Ro, Rw, Update, VariableFlags};
-use Flag::{Denyoom, Fast, Readonly, Write};
+use Flag::{Denyoom, Fast, LogsStoredData, Readonly, Write};
 
 const fn bitmap_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {
     Spec::new(name, arity, run).flags(flags, &[AclCategory::Bitmap])
@@ -108,7 +108,7 @@ pub(crate) const SPECS: &[Spec] = &[
             "Finds the first 1 or 0 bit in a string or in a range of it",
         )
         .args(&[KEY, BIT, RANGE]),
-    bitmap_spec("bitop", -4, &[Write, Denyoom], ExecKind::Slot(bitmap::bitop))
+    bitmap_spec("bitop", -4, &[Write, Denyoom, LogsStoredData], ExecKind::Slot(bitmap::bitop))
         .keys(&[KeySpec::at(2, &[Ow, Update]), KeySpec::from(3, 1, &[Ro, Exposed])])
         .docs(
             CommandGroup::Bitmap,

@@ -9,7 +9,7 @@ use crate::spec::{ExecKind, Spec};
 use super::hyperloglog;
 
 use Access::{Exposed, Insert, Ro, Rw};
-use Flag::{Denyoom, Fast, MayReplicate, Readonly, Write};
+use Flag::{Denyoom, Fast, LogsStoredData, MayReplicate, Readonly, Write};
 
 const fn hyperloglog_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {
     Spec::new(name, arity, run).flags(flags, &[AclCategory::Hyperloglog])
@@ -41,13 +41,18 @@ pub(crate) const SPECS: &[Spec] = &[
         "Estimates the number of distinct elements in the union of HyperLogLogs",
     )
     .args(&[KEYS]),
-    hyperloglog_spec("pfmerge", -2, &[Write, Denyoom], ExecKind::Slot(hyperloglog::pfmerge))
-        .keys(&[KeySpec::at(1, &[Rw, Exposed, Insert]), KeySpec::from(2, 1, &[Ro, Exposed])])
-        .docs(
-            CommandGroup::Hyperloglog,
-            "2.8.9",
-            "O(N) in the number of keys, with a large constant",
-            "Merges HyperLogLogs into a destination",
-        )
-        .args(&[Arg::key("destkey", 0), Arg::key("sourcekey", 1).optional().multiple()]),
+    hyperloglog_spec(
+        "pfmerge",
+        -2,
+        &[Write, Denyoom, LogsStoredData],
+        ExecKind::Slot(hyperloglog::pfmerge),
+    )
+    .keys(&[KeySpec::at(1, &[Rw, Exposed, Insert]), KeySpec::from(2, 1, &[Ro, Exposed])])
+    .docs(
+        CommandGroup::Hyperloglog,
+        "2.8.9",
+        "O(N) in the number of keys, with a large constant",
+        "Merges HyperLogLogs into a destination",
+    )
+    .args(&[Arg::key("destkey", 0), Arg::key("sourcekey", 1).optional().multiple()]),
 ];

@@ -13,7 +13,7 @@ use kvorum_value::number::parse_strict_integer;
 use super::{compare, counter, lcs, range};
 
 use Access::{Delete, Exposed, Insert, Ow, Rm, Ro, Rw, Update, VariableFlags};
-use Flag::{Blind, Denyoom, Fast, Movablekeys, Readonly, Write};
+use Flag::{Blind, Denyoom, Fast, LogsStoredData, Movablekeys, Readonly, Write};
 
 const STRINGS: &[AclCategory] = &[AclCategory::String];
 
@@ -104,7 +104,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete])])
         .docs(CommandGroup::String, "6.2.0", CONSTANT, "Reads a string and deletes its key")
         .args(&[KEY]),
-    string_spec("getex", -2, &[Write, Fast], ExecKind::Slot(string::getex))
+    string_spec("getex", -2, &[Write, Fast, LogsStoredData], ExecKind::Slot(string::getex))
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Update])
             .notes("Counts as a write, since its options modify the TTL")])
         .docs(CommandGroup::String, "6.2.0", CONSTANT, "Reads a string and changes its TTL")

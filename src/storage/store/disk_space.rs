@@ -4,13 +4,15 @@
 use kvorum_base::id::VnodeId;
 use kvorum_value::entry::Entry;
 use kvorum_value::mutation::Mutation;
+use kvorum_value::view::ValueKind;
 
 use super::txn::{StagedFrames, TxnGuard};
+use super::vnode_read::VnodeRead;
 use super::vnode_write::VnodeWrite;
 use super::{Store, VnodeLog};
 
 /// A write up to this size relies on the preallocated segment.
-const UNCHECKED_SIZE_MAX: usize = 64 << 10;
+pub const UNCHECKED_SIZE_MAX: usize = 64 << 10;
 
 impl Store {
     /// Whether the disk can take a write of `size` bytes to `vnode`.
@@ -47,6 +49,29 @@ impl TxnGuard<'_> {
             let first = self.vnodes().next();
             first.and_then(|vnode| self.write_vnode(vnode)).is_none_or(|it| it.has_space_for(size))
         }
+    }
+}
+
+/// About how many bytes of a stored value are logged again.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LoggedSize {
+    /// By a copy.
+    pub whole: usize,
+    /// By a change of its TTL. Its record has a string that shares its dot with the old TTL.
+    pub with_ttl: usize,
+}
+
+impl VnodeRead<'_> {
+    /// `None` if the key has no value.
+    pub fn logged_size(&self, key: &[u8]) -> Option<LoggedSize> {
+        let block = self.find(self.seed.hash_key(key), key)?;
+        let whole = match block.is_cold() {
+            true => self.cold_size(key)?,
+            false => block.large_ref().map_or_else(|| block.size(), Entry::size),
+        };
+        let may_share_dot = self.view_of(block)?.kind == ValueKind::String
+            && block.large_ref().is_none_or(|entry| entry.as_plain().is_some());
+        Some(LoggedSize { whole, with_ttl: if may_share_dot { whole } else { 0 } })
     }
 }
 

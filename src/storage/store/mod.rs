@@ -49,7 +49,7 @@ mod compressed_pages;
 mod concurrent_rewrite;
 pub mod defrag;
 pub mod dependent_write;
-mod disk_space;
+pub mod disk_space;
 mod entry_change;
 pub mod eviction;
 pub mod expire;

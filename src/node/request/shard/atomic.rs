@@ -95,6 +95,8 @@ pub(super) struct AtomicRun<'r> {
     /// Names the request, its home and its fence.
     header: PartHeader,
     replies: StepReplies,
+    /// The bytes that the locked shards expect to log.
+    claimed: u32,
 }
 
 impl ShardClient {
@@ -168,7 +170,7 @@ impl<'r> AtomicRun<'r> {
         plan: &'r TxnPlan,
         header: PartHeader,
     ) -> AtomicRun<'r> {
-        AtomicRun { client, plan, header, replies: plan.no_replies() }
+        AtomicRun { client, plan, header, replies: plan.no_replies(), claimed: 0 }
     }
 
     /// The answer to a part, if it is done.
@@ -250,12 +252,21 @@ impl<'r> AtomicRun<'r> {
                 return Err(given_up());
             }
             let GroupKeys { all: keys, watched } = keys;
-            let content =
-                PartContent { watched, keys, grows: plan.may_grow, ..PartContent::default() };
+            let content = PartContent {
+                watched,
+                keys,
+                grows: plan.may_grow,
+                space_check: plan.space_check(*shard, self.claimed),
+                ..PartContent::default()
+            };
             locked.push(*shard);
             let part = self.client.part(Some(*shard), self.header.clone(), &content);
             let answer = self.client.send(&part).await;
-            self.accept(answer)?;
+            if let Some(claimed) =
+                self.accept(answer)?.replies.first().and_then(|it| it.first_chunk())
+            {
+                self.claimed = u32::from_le_bytes(*claimed);
+            }
         }
         let (decision, _memory) = self.prepare(0, true).await.map_err(Abort::of)?;
         let (part, places) =
@@ -330,6 +341,11 @@ impl<'r> AtomicRun<'r> {
                 .map_or(Vec::new(), |((_, step), it)| step.copies_for(*shard, it)),
             commands,
             grows: plan.may_grow,
+            space_check: header
+                .op
+                .waits()
+                .then(|| plan.space_check(*shard, self.claimed))
+                .flatten(),
         };
         let header =
             PartHeader { stage: *stage as u64, is_last: stage + 1 == plan.stages.len(), ..header };

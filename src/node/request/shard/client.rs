@@ -12,6 +12,7 @@ use crate::pubsub::monitor::RequestOrigin;
 use crate::request::forward::request_of;
 use crate::request::inflight::error_reply;
 use crate::request::slowlog::with_caller;
+use crate::request::txn::space_check::SpaceCheck;
 use crate::request::{Executor, run_detached};
 use kvorum_base::events::EventClass;
 use kvorum_base::hash::Digest;
@@ -51,6 +52,7 @@ pub(super) struct PartContent<'p> {
     pub(super) commands: Vec<&'p ShardCommand>,
     /// Whether it must be refused without free memory.
     pub(super) grows: bool,
+    pub(super) space_check: Option<SpaceCheck<'p>>,
 }
 
 /// The sender of one task's requests.
@@ -206,6 +208,7 @@ impl ShardClient {
         builder.push_reply(&header.encode());
         builder.push_reply(&content.copies);
         content.commands.iter().for_each(|command| builder.push_undeclared(&command.args));
+        content.space_check.iter().for_each(|check| builder.push_reply(&check.encode()));
         ShardCommand {
             spec,
             args: builder.finish(spec.name).into_iter().map(|arg| arg.into_owned()).collect(),

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::request::txn::space_check::SpaceCheck;
 use kvorum_base::hash::Digest;
 use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::key::sort::has_key_patterns;
@@ -391,6 +392,27 @@ impl TxnPlan {
             }
         }
         all.into_iter().unzip()
+    }
+
+    /// What a shard checks before it locks, if the request may log stored values again.
+    pub(super) fn space_check(&self, shard: Shard, claimed: u32) -> Option<SpaceCheck<'_>> {
+        let (mut commands, mut has_copies) = (Vec::new(), false);
+        for step in &self.steps {
+            match step {
+                StepPlan::Split(pieces, _) => {
+                    commands.extend(pieces.iter().filter(|it| it.0 == shard).map(|it| &it.1))
+                }
+                StepPlan::Gathered(step) if step.sources.iter().any(|it| it.shard == shard) => {
+                    has_copies = true;
+                    commands.push(&step.command);
+                }
+                _ => {}
+            }
+        }
+        (claimed > 0 || commands.iter().any(|it| it.spec.rewrites_values())).then(|| {
+            let commands = commands.into_iter().map(ShardCommand::args).collect();
+            SpaceCheck { claimed, has_copies, commands }
+        })
     }
 
     pub(super) fn no_replies(&self) -> StepReplies {

@@ -18,13 +18,18 @@ mod function_repeat;
 pub(super) mod part;
 pub(super) mod publish;
 pub mod script;
+mod size_estimate;
+pub(super) mod space_check;
+mod watch;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use declared_keys::declares_all_keys;
 use script::ScriptArgs;
+use size_estimate::{EstimatedCommand, has_space_for_multi, has_space_for_script, no_space_error};
 use smallvec::SmallVec;
+use watch::{watch_digest, write_watch_digests};
 
 use crate::common::batch::{Batch, TakeReplyTo};
 use crate::common::command_trace::SlowCommand;
@@ -66,10 +71,8 @@ use kvorum_storage::store::loaded_values::LoadedValues;
 use kvorum_storage::store::no_touch::TouchGuard;
 use kvorum_storage::store::overflow::fetch::has_keys_on_disk;
 use kvorum_storage::store::txn::TxnGuard;
-use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::apply::ApplyError;
 use kvorum_value::mutation::Mutation;
-use kvorum_value::view::KeyReader;
 
 use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
@@ -125,6 +128,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     relief: Option<Box<RuntimeRelief>>,
     /// Whether a script has called the running command.
     is_in_script: bool,
+    /// Whether the disk can take its script, once that has been estimated.
+    has_space_for_script: Option<bool>,
     /// While the WAL has a fault, what its reads depend on, unless they may concern any key.
     read_commit: Option<Box<CommitPoint>>,
 }
@@ -448,6 +453,7 @@ impl LocalTxn<'_> {
                 may_be_long: false,
                 relief: None,
                 is_in_script: false,
+                has_space_for_script: None,
                 read_commit: has_fault.then(|| batch.commit.clone().into()),
             };
             let mark = out.bytes.len();
@@ -586,38 +592,6 @@ pub(super) fn sorted_vnodes(vnodes: impl Iterator<Item = VnodeId>) -> Vec<VnodeI
     sorted
 }
 
-/// The digest by which WATCH detects a change: that of the key's state, or the ticket that `absence`
-/// finds for a missing key. A tombstone would not do, because it may be purged at any time.
-fn watch_digest(
-    txn: &mut TxnGuard<'_>,
-    key: &[u8],
-    absence: impl FnOnce(&mut VnodeWrite<'_>) -> Option<u64>,
-) -> Option<Digest> {
-    match txn.view(key) {
-        Some(_) => Some(txn.read(key)?.state_digest(key)),
-        None => Some(Digest(absence(&mut txn.write_key(key)?)?.into())),
-    }
-}
-
-#[inline(never)] // Common requests skip it.
-fn write_watch_digests(
-    txn: &mut TxnGuard<'_>,
-    request: &Request<'_>,
-    random: &mut fastrand::Rng,
-    out: &mut Reply,
-) -> Result<(), ColdKeys> {
-    let digests = keys_of(request).flat_map(|key| {
-        let digest = watch_digest(txn, key, |keys| Some(keys.watch_absence(key, random.u64(..))));
-        digest.unwrap_or(Digest::NONE).0.to_le_bytes()
-    });
-    let (digests, cold) = (digests.collect::<Vec<u8>>(), txn.missing());
-    if !cold.is_empty() {
-        return Err(cold);
-    }
-    out.bulk(&digests);
-    Ok(())
-}
-
 impl TxnExecutor<'_, '_> {
     /// Runs EXEC and writes the array of replies, or a null if a watched key has changed.
     fn exec(
@@ -632,9 +606,27 @@ impl TxnExecutor<'_, '_> {
             return out.null_array();
         }
         self.may_be_long = commands.len() > SHORT_COMMANDS_MAX;
-        self.txn.begin_multi();
+        if !self.begin_multi(commands.iter().map(|it| (it.spec, it.args)), out) {
+            return;
+        }
         out.array(commands.len());
         commands.iter().for_each(|command| self.run_step(command, false, out));
+    }
+
+    /// Returns `false` after an error reply, if the disk has no space for these commands.
+    fn begin_multi<'a>(
+        &mut self,
+        commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
+        out: &mut Reply,
+    ) -> bool {
+        if commands.clone().any(|(spec, _)| spec.rewrites_values())
+            && !has_space_for_multi(self.txn, commands, self.now)
+        {
+            out.error(no_space_error());
+            return false;
+        }
+        self.txn.begin_multi();
+        true
     }
 
     fn is_unchanged(&mut self, key: &[u8], before: Digest) -> bool {
@@ -661,7 +653,13 @@ impl TxnExecutor<'_, '_> {
             return out.null_array();
         }
         if !is_alone {
-            self.txn.begin_multi();
+            let commands = steps.iter().filter_map(|step| match *step {
+                TxnStep::Command(args) => Some((lookup_internal(args).ok()?, args)),
+                TxnStep::Replied(_) => None,
+            });
+            if !self.begin_multi(commands, out) {
+                return;
+            }
             out.array(steps.len());
         }
         for step in &steps {
@@ -794,12 +792,22 @@ impl TxnExecutor<'_, '_> {
     pub(super) fn run(&mut self, command: &ResolvedCommand<'_>, out: &mut Reply) {
         let ResolvedCommand { spec, args, slot } = *command;
         // A script can write without end. A transaction that has begun runs whole, as in Redis.
-        let size_max = match self.is_in_script && spec.flags.has(Flag::Denyoom) {
+        let logs_values = spec.flags.has(Flag::Denyoom) || spec.rewrites_values();
+        let size_max = match self.is_in_script && logs_values {
             true => self.executor.engine.script_memory_limit(SIZE_MAX),
             false => SIZE_MAX,
         };
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return out.error("ERR the transaction has changed too much: this command was not run");
+        }
+        if self.is_in_script
+            && spec.rewrites_values()
+            && !self.has_written()
+            && !*self.has_space_for_script.get_or_insert_with(|| {
+                has_space_for_script(self.txn, (spec, args), self.keys, size_max, self.now)
+            })
+        {
+            return out.error(ApplyError::NoSpace.to_string());
         }
         self.read_commit
             .take_if(|commit| !self.executor.engine.extend_commit_to_keys(command, commit));

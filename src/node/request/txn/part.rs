@@ -18,6 +18,8 @@ use kvorum_resp::reply::Reply;
 use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::view::{KeyReader, ValueKind};
 
+use super::size_estimate::no_space_error;
+use super::space_check::SpaceCheck;
 use super::{CROSSSLOT, TxnExecutor, watch_digest};
 
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
@@ -43,7 +45,6 @@ impl TxnExecutor<'_, '_> {
         txn: &TxnRequest<'_>,
         out: &mut Reply,
     ) {
-        self.txn.begin_multi();
         match self.try_part(request, txn) {
             Ok(reply) => out.bulk(&reply.encode()),
             Err(why) => out.error(why),
@@ -75,6 +76,14 @@ impl TxnExecutor<'_, '_> {
         if !is_unchanged {
             header.op = PartOp::Forget;
         }
+        if let (true, Some(TxnStep::Replied(check))) = (header.op.waits(), steps.last()) {
+            let check = SpaceCheck::decode(check).map_err(|_| MALFORMED)?;
+            let claimed = check.claim(self.txn, now).ok_or_else(no_space_error)?;
+            if header.op == PartOp::Lock {
+                reply.replies.push(claimed.to_le_bytes().to_vec());
+            }
+        }
+        self.txn.begin_multi();
         let txns = self.executor.txns().filter(|txns| self.txn.read(&txns.key).is_some());
         let mut changes = Vec::new();
         let time = match txns {

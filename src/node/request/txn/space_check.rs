@@ -1,0 +1,73 @@
+//! Lets a shard check its disk when it locks, since it cannot refuse a request that is decided.
+//! Shards share disks, so each adds its estimate to that of the earlier ones.
+//!
+//! It is the last step of a part, and not a command, so 0.2.0 skips it.
+//!
+//! ```text
+//!  claimed v │ has copies u8 │ { arguments v │ argument s … } …    (v = varint, s = length and bytes)
+//! ```
+
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_command::table::lookup_internal;
+use kvorum_storage::store::txn::TxnGuard;
+
+use super::size_estimate::size_of_multi;
+
+/// What a shard will be asked to log.
+#[derive(PartialEq, Eq, Debug)]
+pub(in crate::request) struct SpaceCheck<'a> {
+    /// The bytes that the earlier shards expect to log.
+    pub(in crate::request) claimed: u32,
+    /// Whether values pass between shards. The decision logs those once more.
+    pub(in crate::request) has_copies: bool,
+    pub(in crate::request) commands: Vec<Vec<&'a [u8]>>,
+}
+
+impl<'a> SpaceCheck<'a> {
+    pub(in crate::request) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_varint(self.claimed.into());
+        out.put_u8(self.has_copies.into());
+        for args in &self.commands {
+            out.put_varint(args.len() as u64);
+            args.iter().for_each(|arg| out.put_bytes(arg));
+        }
+        out
+    }
+
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<SpaceCheck<'a>, WireError> {
+        let mut at = Cursor::new(bytes);
+        let claimed = at.varint()?.try_into().map_err(|_| WireError::Malformed("claimed space"))?;
+        let (has_copies, mut commands) = (at.u8()? != 0, Vec::new());
+        while !at.is_empty() {
+            commands.push((0..at.varint()?.max(1)).map(|_| at.bytes()).collect::<Result<_, _>>()?);
+        }
+        Ok(SpaceCheck { claimed, has_copies, commands })
+    }
+
+    /// The bytes that are claimed with this shard's, if its disk has space for them.
+    pub(super) fn claim(&self, txn: &mut TxnGuard<'_>, now: UnixMs) -> Option<u32> {
+        let commands = self.commands.iter().filter_map(|args| {
+            let spec = lookup_internal(args).ok()?;
+            (args.len() >= spec.arity.unsigned_abs() as usize).then_some((spec, &args[..]))
+        });
+        let own = size_of_multi(txn, commands, now) * (1 + usize::from(self.has_copies));
+        let claimed = self.claimed.saturating_add(own as u32);
+        txn.has_space_for(claimed as usize).then_some(claimed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_has_its_golden_bytes_and_a_truncated_one_is_rejected() {
+        let check = SpaceCheck { claimed: 5, has_copies: true, commands: vec![vec![b"del", b"k"]] };
+        let bytes = b"\x05\x01\x02\x03del\x01k";
+        assert_eq!(check.encode(), bytes);
+        assert_eq!(SpaceCheck::decode(bytes), Ok(check));
+        assert!(SpaceCheck::decode(&bytes[..7]).is_err());
+    }
+}
