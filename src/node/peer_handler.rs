@@ -428,10 +428,14 @@ impl Node {
         peer: MemberIndex,
         messages: &mut SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]>,
     ) {
-        // These concern the whole read, and would divide its writes.
-        let count = messages.len();
-        messages.retain(|(message, _)| !matches!(message, Message::AckRequest));
-        reader.must_ack |= messages.len() < count;
+        // These need not keep their places, where they would divide the writes.
+        messages.retain(|(message, number)| {
+            let goes_first = matches!(message, Message::AckRequest | Message::Pop { .. });
+            if goes_first {
+                self.handle_message(reader, peer, message, *number);
+            }
+            !goes_first
+        });
         let is_write = |(message, _): &(Message<'_>, u64)| matches!(message, Message::Rep { .. });
         for alike in messages.chunk_by(|one, next| is_write(one) == is_write(next)) {
             let LinkReader { batch, waiting, is_void, .. } = reader;
@@ -544,6 +548,9 @@ impl Node {
             }
             Message::PinnedArgument { id, index, value } => {
                 self.executor.inflight.pin_argument(id, index as usize, value)
+            }
+            Message::Pop { id, step } => {
+                self.executor.forwarder.served_pops.on_message(&mut reader.batch, peer, id, step)
             }
             Message::OpenSession { group, session, term } => {
                 if let Some(group) = self.executor.groups.by_id(GroupId(group)) {

@@ -12,6 +12,7 @@
 //! opaque here; the modules that produce them define their meaning.
 
 mod kind;
+pub mod pop;
 
 use bytes::BytesMut;
 
@@ -251,6 +252,13 @@ pub enum Message<'a> {
         index: u32,
         /// The id of the stream's last entry.
         value: &'a [u8],
+    },
+    /// Whether a forwarded blocking write has run.
+    Pop {
+        /// The request id.
+        id: u64,
+        /// What is said about it.
+        step: pop::PopStep,
     },
     /// The sender of a `Fwd` has stopped waiting. The receiver replies at once, unless it already
     /// has.
@@ -593,6 +601,11 @@ impl<'a> Message<'a> {
                 header.put_u32(index);
                 header.finish(value, out);
             }
+            Message::Pop { id, step } => {
+                let mut header = MessageHeader::new(kind::POP);
+                step.encode(&mut header);
+                header.finish(&id.to_le_bytes(), out);
+            }
             Message::OpenSession { group, session, term } => {
                 let mut header = header_with_u64(kind::OPEN_SESSION, group);
                 header.put_u64(session);
@@ -759,6 +772,10 @@ impl<'a> Message<'a> {
                 index: cursor.u32()?,
                 value: cursor.rest(),
             },
+            kind::POP => {
+                let step = pop::PopStep::decode(&mut cursor)?;
+                Message::Pop { id: read_final_u64(cursor)?, step }
+            }
             kind::OPEN_SESSION => {
                 let (group, session, term) = (cursor.u64()?, cursor.u64()?, cursor.u64()?);
                 cursor.end()?;

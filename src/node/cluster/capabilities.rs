@@ -69,6 +69,8 @@ pub(crate) enum Capability {
     Documents = 39,
     /// The cluster [takes them](crate::document_gate). Depends on the node's state.
     DocumentsAllowed = 40,
+    /// [Notices of served pops](crate::request::served_pops).
+    ServedPops = 41,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -110,6 +112,7 @@ impl Capabilities {
         Capability::Receipts,
         Capability::Documents,
         Capability::DocumentsAllowed,
+        Capability::ServedPops,
     ]);
 
     /// What is assumed of a peer until its first handshake.

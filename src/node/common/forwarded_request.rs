@@ -6,6 +6,7 @@ use crate::common::leader_session::LeaderForward;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_coordinator::member_set::MemberSet;
 use kvorum_coordinator::quorum::Quorum;
 use kvorum_coordinator::read_race::ReadRace;
 use kvorum_peer::message::ForwardOptions;
@@ -83,6 +84,15 @@ pub(crate) struct RemoteBlock {
     /// Why it must end, if that was requested. The peer is notified until it replies.
     pub(crate) ending: Option<UnblockReason>,
     pub(crate) unserved: Option<RerouteTime>,
+    /// Set while it must not be rerouted, because it may have run before its link broke.
+    pub(crate) query: Option<PopQuery>,
+}
+
+/// The peers' answers to the question whether a blocking write has run.
+#[derive(Debug, Default)]
+pub(crate) struct PopQuery {
+    pub(crate) answered: MemberSet,
+    pub(crate) is_served: bool,
 }
 
 /// When to reroute a request whose peer is no longer the coordinator.
@@ -97,7 +107,9 @@ impl RemoteBlock {
     /// Creates the state if `request` is a blocking command.
     pub(crate) fn of(request: &Request<'_>) -> Option<Box<RemoteBlock>> {
         let owned = || OwnedRequest::of(request);
-        let remote = || Box::new(RemoteBlock { request: owned(), ending: None, unserved: None });
+        let remote = || {
+            Box::new(RemoteBlock { request: owned(), ending: None, unserved: None, query: None })
+        };
         request.can_block().then(remote)
     }
 
@@ -108,6 +120,14 @@ impl RemoteBlock {
 }
 
 impl ForwardedRequest {
+    pub(crate) fn pop_query(&self) -> Option<&PopQuery> {
+        self.remote_block.as_ref()?.query.as_ref()
+    }
+
+    pub(crate) fn pop_query_mut(&mut self) -> Option<&mut PopQuery> {
+        self.remote_block.as_mut()?.query.as_mut()
+    }
+
     /// Requests the end of its wait; the peer is notified until it replies. A disconnected client
     /// needs no reply, but the peer must be notified by `deadline`.
     pub(crate) fn end(&mut self, ending: UnblockReason, deadline: MonotonicMs) {

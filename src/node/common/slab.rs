@@ -24,7 +24,7 @@ impl SlabKey {
         SlabKey(id & !super::receipt::SESSION_REQUEST)
     }
 
-    const fn index(self) -> usize {
+    pub(crate) const fn index(self) -> usize {
         (self.0 & 0xFFFF_FFFF) as usize
     }
 

@@ -13,6 +13,7 @@ use crate::common::batch::{AckWaiter, Batch, TakeReplyTo};
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::slab::SlabKey;
 use crate::common::{ColdKeys, LocatedKey, Progress, RequestOutcome, VnodeRequest};
+use kvorum_command::args::blocking::is_null_reply;
 use kvorum_coordinator::replica_set::ReplicaSet;
 use kvorum_coordinator::sloppy_quorum::Fallback;
 use kvorum_resp::reply::Reply;
@@ -20,6 +21,7 @@ use kvorum_resp::reply::Reply;
 use super::local::LocalExecutor;
 use super::multi_key::MultiKeyCommand;
 use super::quorum::QuorumCoordinator;
+use super::served_pops::is_blocking;
 use super::txn::LocalTxn;
 
 /// A request that may run on this node now.
@@ -75,6 +77,7 @@ impl<'r> AdmittedRequest<'r> {
         let AdmittedRequest { task, form, w: (w, _), fallbacks, operation } = self;
         let VnodeRequest { request, vnode } = task;
         local.fetch_keys(batch, task)?;
+        let mark = out.bytes.len();
         match form {
             RequestForm::Command if request.writes() => local.write_locked(batch, task, out),
             RequestForm::Command => local.run_read(batch, task, out),
@@ -88,6 +91,15 @@ impl<'r> AdmittedRequest<'r> {
         batch.has_writes |= request.writes();
         // The members are counted after the write, because a node may have joined meanwhile.
         if request.writes() && !batch.records.ends.is_empty() && !local.is_single_node() {
+            // XREADGROUP may have created its consumer, and found nothing.
+            if let Some(forwarded) = batch.events.forwarded
+                && is_blocking(request)
+                && !is_null_reply(&out.bytes[mark..])
+            {
+                let routes = &coordinator.cluster.routes;
+                let peers = routes.recipients(routes.replica_set(vnode), fallbacks);
+                coordinator.served_pops.announce(batch, forwarded, &mut peers.map(|it| it.peer));
+            }
             if operation.is_some() || w > 1 || coordinator.cluster.routes.is_moving() {
                 let in_batch = AckWaiter::BatchWrite(batch.pending_writes.len());
                 let waiter = Some(operation.map_or(in_batch, AckWaiter::Quorum));

@@ -26,7 +26,7 @@ use super::local::LocalExecutor;
 use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::{BlockedAt, BlockedClient};
-use crate::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
+use crate::common::forwarded_request::{ForwardedRequest, PopQuery, RemoteBlock, RerouteTime};
 use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::slab::SlabKey;
 use crate::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -57,6 +57,9 @@ use super::{Executor, run_detached};
 
 /// How long a stopping node waits for peers to confirm that their blocked requests were released.
 const RELEASE_WAIT: Duration = Duration::from_millis(500);
+
+/// A blocking write is uncertain if its lost coordinator neither returns nor is replaced for so long.
+const POP_QUERY_MS_MAX: u64 = 30_000;
 
 /// What a request waits for at each of its `keys`.
 fn conditions_of(request: &Request<'_>, keys: &[&[u8]]) -> Vec<(Vec<u8>, WaitCondition)> {
@@ -250,7 +253,7 @@ impl Scheduler {
         {
             let mut out = Reply::new(request.protocol);
             let reply_to = || ReplyTo::Blocked { blocked: self.local.blocked.clone(), id };
-            let caller = batch.events.is_tracked.then(|| RequestOrigin::of(&reply_to())).flatten();
+            let caller = RequestOrigin::of(&reply_to());
             let outcome = request.with(|request| {
                 with_caller(batch, caller.as_ref(), |batch| {
                     self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, &mut {
@@ -280,6 +283,7 @@ impl Router {
     /// wrong node, and retries reads whose coordinator is lost.
     pub(crate) fn poll_blocked(&self, batch: &mut Batch) {
         self.forwarder.inflight.resend_endings(batch);
+        self.forwarder.served_pops.poll(batch);
         self.retry_unserved(batch);
         self.retry_lost_reads(batch);
         self.local.blocked.fire_claim_timers(batch.monotonic);
@@ -292,8 +296,12 @@ impl Router {
     /// Routes again the requests that another node has not served.
     fn retry_unserved(&self, batch: &mut Batch) {
         for forward in self.forwarder.inflight.take_unserved() {
-            if let Some(remote) = forward.remote_block {
-                self.execute_again(batch, &remote.request, forward.reply_to);
+            let Some(remote) = forward.remote_block else { continue };
+            match remote.ending.filter(|_| forward.leader.is_none()) {
+                Some(ending) => {
+                    reply_unblocked(batch, forward.reply_to, remote.request.protocol, ending)
+                }
+                None => self.execute_again(batch, &remote.request, forward.reply_to),
             }
         }
     }
@@ -454,6 +462,8 @@ impl Inflight {
             drop(forwards);
             let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
             batch.to(peer).send(&message);
+        } else if remote.query.is_some() {
+            forward.end(ending, deadline);
         } else if forward.leader.is_none()
             && let Some(forward) = forwards.remove(key)
         {
@@ -504,10 +514,10 @@ impl Inflight {
         }
     }
 
-    /// Requeues the requests that were blocked on a lost `peer` for the next coordinator, as a
-    /// client would retry after a broken connection. That could pop twice, so level `linear` does
-    /// not. A write that is then refused answers that it is uncertain.
-    pub(super) fn requeue_remote_blocks(&self, peer: MemberIndex) {
+    /// Requeues the requests that were blocked on a lost `peer` for the next coordinator, below
+    /// level `linear`. A write [first asks](super::served_pops) whether it has run. If it is then
+    /// refused, it answers that it is uncertain.
+    pub(super) fn requeue_remote_blocks(&self, peer: MemberIndex, now: MonotonicMs) {
         let mut forwards = self.forwards.lock();
         let waits = |forward: &ForwardedRequest| {
             let remote = forward.remote_block.as_ref();
@@ -521,7 +531,8 @@ impl Inflight {
                 && (!forward.writes || forward.reply_to.mark_interrupted())
             {
                 remote.unserved = Some(RerouteTime::Soon);
-                forward.deadline = FOREVER;
+                remote.query = forward.writes.then(PopQuery::default);
+                forward.deadline = MonotonicMs(now.0 + POP_QUERY_MS_MAX);
             }
         }
     }
@@ -546,7 +557,7 @@ impl Inflight {
     fn take_unserved(&self) -> Vec<ForwardedRequest> {
         let mut forwards = self.forwards.lock();
         let unserved = |forward: &ForwardedRequest| {
-            forward.remote_block.as_ref().is_some_and(|remote| !remote.is_at_peer())
+            forward.remote_block.as_ref().is_some_and(|it| !it.is_at_peer() && it.query.is_none())
         };
         let mut due = Vec::new();
         for key in forwards.keys_where(unserved) {

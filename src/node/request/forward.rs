@@ -46,6 +46,7 @@ use super::blocking::FOREVER;
 use super::inflight::Inflight;
 use super::permit::Permits;
 use super::router::Router;
+use super::served_pops::ServedPops;
 use super::txn::busy_script::{is_script, may_be_silent};
 use super::txn::is_read_only_txn;
 
@@ -208,6 +209,7 @@ pub struct Forwarder {
     pub(super) metrics: Arc<Metrics>,
     pub(super) local: Arc<LocalExecutor>,
     pub(super) inflight: Arc<Inflight>,
+    pub(crate) served_pops: Arc<ServedPops>,
 }
 
 impl Forwarder {
@@ -259,6 +261,10 @@ impl Forwarder {
         let is_deferred = reply_to.is_whole_request() && self.local.pubsub.is_peer_active(peer);
         if let Some(origin) = reply_to.peer().filter(|_| is_script(request)) {
             self.local.pubsub.lose_script_reads(batch, origin);
+        }
+        if let (true, Some(_), &ReplyTo::Peer { peer, id }) = (writes, &remote_block, &reply_to) {
+            // Its coordinator knows it by another id, so to its client's node it may have run.
+            self.served_pops.announce(batch, (peer, id), &mut [peer].into_iter());
         }
         encode_request(request.args, &mut batch.records.bytes);
         if batch.records.bytes.len() > FORWARD_SIZE_MAX {

@@ -94,7 +94,7 @@ impl Inflight {
     /// Forwarded writes become uncertain; reads are retried by the next tick at the latest.
     fn on_forwards_lost(&self, batch: &mut Batch, peer: MemberIndex) {
         self.mark_reads_lost(peer);
-        self.requeue_remote_blocks(peer);
+        self.requeue_remote_blocks(peer, batch.monotonic);
         self.fail_forwards(batch, |_, forward| forward.is_at(peer) && !forward.is_lost());
     }
 

@@ -37,6 +37,7 @@ pub mod router;
 pub mod run;
 mod scan;
 pub(super) mod scheduler;
+pub(super) mod served_pops;
 pub(super) mod shard;
 pub mod slot_keys;
 mod slowlog;
@@ -132,6 +133,12 @@ impl Executor {
         };
         let (local, groups) = (Arc::new(local), Arc::<LinearGroups>::default());
         let inflight = Arc::new(Inflight::new(metrics));
+        let served_pops = Arc::new(served_pops::ServedPops {
+            cluster: cluster.clone(),
+            replication: replication.clone(),
+            inflight: inflight.clone(),
+            notices: Mutex::default(),
+        });
         Arc::new_cyclic(|executor| {
             let receiver = Arc::new(ReplicaReceiver {
                 has_replica_reads: Default::default(),
@@ -143,6 +150,7 @@ impl Executor {
                 metrics: metrics.clone(),
             });
             let forwarder = Arc::new(Forwarder {
+                served_pops: served_pops.clone(),
                 cluster: cluster.clone(),
                 replication: replication.clone(),
                 metrics: metrics.clone(),
@@ -159,6 +167,7 @@ impl Executor {
                 inflight: inflight.clone(),
                 groups: groups.clone(),
                 executor: executor.clone(),
+                served_pops,
                 operations: OperationTable::default(),
                 key_queues: KeyQueues::default(),
                 hedge: HedgeTimers::new(local.request_timeout_ms),

@@ -49,3 +49,4 @@ pub(super) const ACK_REQUEST: u8 = 46;
 pub(super) const OPEN_SESSION: u8 = 47;
 pub(super) const SESSION_FWD: u8 = 48;
 pub(super) const PINNED_ARGUMENT: u8 = 49;
+pub(super) const POP: u8 = 50;

@@ -100,6 +100,11 @@ impl OwnedTestMessage {
             kind::PINNED_ARGUMENT => {
                 Message::PinnedArgument { id, index: wide as u32, value: bytes }
             }
+            kind::POP => {
+                use pop::PopStep::{Answer, Notice, Query};
+                let steps = [Notice(NodeId(vnode.0)), Query(NodeId(vnode.0)), Answer(b & 1 == 1)];
+                Message::Pop { id, step: steps[a as usize % 3] }
+            }
             kind::ACK_REQUEST => Message::AckRequest,
             kind::TXNS_OMITTED => Message::TxnsOmitted,
             kind::KNOWN_WRITES_REQUEST => Message::KnownWritesRequest,

@@ -8,8 +8,7 @@ use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 
 use super::{
-    EVENTUAL, QUORUM, ROUND_TRIP, random_text, run, run_each, settle, slow_down_links, start,
-    try_run,
+    EVENTUAL, ROUND_TRIP, random_text, run, run_each, settle, slow_down_links, start, try_run,
 };
 
 fn early_replies(cluster: &Cluster, node: usize) -> usize {
@@ -83,23 +82,5 @@ fn write_through_a_replica_that_catches_up_has_two_copies() {
         cluster.partition(&[1], &[2, 3]);
         settle();
         assert_eq!(run(cluster, 2, "GET key"), Value::bulk("1"));
-    });
-}
-
-/// n2 sends a blocking command again, and has no quorum by then.
-#[test]
-fn blocking_pop_whose_reply_is_lost_does_not_answer_that_nothing_was_done() {
-    simulate(|| {
-        for level in [EVENTUAL, QUORUM] {
-            let cluster = &mut start(3, level, "");
-            let mut client = cluster.client(2);
-            client.send(&["BLPOP", "queue", "30"]).unwrap();
-            settle();
-            cluster.stall(&[1], &[2]);
-            run(cluster, 3, "RPUSH queue a b");
-            cluster.partition(&[2], &[1, 3]);
-            assert_eq!(client.receive().unwrap().error_code(), Some("UNCERTAIN"));
-            assert_eq!(run(cluster, 1, "LLEN queue"), Value::Integer(1));
-        }
     });
 }

@@ -3,12 +3,14 @@
 //!
 //! No periodic exchange runs here, because that would repair what a missing rule has caused.
 
+mod blocking_pops;
 mod data_loss;
 mod disk_stalls;
 mod early_replies;
 mod failover;
 mod hints;
 mod keys_on_disk;
+mod large_txns;
 mod memory_limits;
 mod multi_key;
 mod names;

@@ -56,6 +56,7 @@ use super::multi_key::MultiKeyCommand;
 use super::quorum::hedge::HedgeTimers;
 use super::quorum::key_order::KeyQueues;
 use super::replica::ReplicaReceiver;
+use super::served_pops::ServedPops;
 use digest_read::DigestRead;
 use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
@@ -199,6 +200,7 @@ pub struct QuorumCoordinator {
     pub(super) local: Arc<LocalExecutor>,
     pub(super) receiver: Arc<ReplicaReceiver>,
     pub(super) inflight: Arc<Inflight>,
+    pub(super) served_pops: Arc<ServedPops>,
     pub(super) groups: Arc<LinearGroups>,
     pub(super) executor: Weak<Executor>,
     /// Quorum operations, which query other replicas first, and their per-key order.

@@ -1,0 +1,96 @@
+//! Short transactions and scripts that log long values again keep to the limits of disk and memory.
+
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+
+use super::{EVENTUAL, QUORUM, random_text, run, run_each, settle, start};
+
+const KEYS: usize = 40;
+const VALUE_SIZE: usize = 100_000;
+
+/// Runs `commands` for each key, whose number stands in place of `#`, in one transaction.
+fn exec_each(cluster: &Cluster, node: usize, commands: &str) -> Value {
+    let mut client = cluster.client(node);
+    client.run("MULTI").unwrap();
+    for nth in 0..KEYS {
+        for words in commands.split(';') {
+            client.run(&words.replace('#', &nth.to_string())).unwrap();
+        }
+    }
+    client.run("EXEC").expect("a reply")
+}
+
+#[test]
+fn txn_whose_values_exceed_the_free_space_is_refused_before_it_begins() {
+    simulate(|| {
+        for (level, args) in [(EVENTUAL, ""), (QUORUM, "--maxmemory 3mb")] {
+            let cluster = &start(3, level, &format!("--segment-size 1mb {args}"));
+            let value = random_text(VALUE_SIZE);
+            run_each(cluster, 1, 0..KEYS, &format!("SET key:# {value}"));
+            run_each(cluster, 1, 0..KEYS, &format!("RPUSH list {value}"));
+            run(cluster, 1, &format!("SADD set {value}"));
+            settle();
+            cluster.set_disk_space(1, Some(2 << 20));
+            for commands in [
+                "RENAME key:# new:#",
+                "COPY key:0 new:#",
+                "EXPIRE key:# 1000",
+                "LMOVE list new LEFT LEFT",
+                "SINTERSTORE new:# set set",
+                "RENAME key:0 new;RENAME new key:0",
+            ] {
+                for node in [1, 2] {
+                    let reply = exec_each(cluster, node, commands);
+                    assert!(reply.text().contains("MISCONF"), "{commands}: {reply:?}");
+                }
+            }
+            let script = "for _, key in ipairs(KEYS) do redis.call('EXPIRE', key, 1000) end";
+            let mut eval = vec!["EVAL".to_owned(), script.to_owned(), KEYS.to_string()];
+            eval.extend((0..KEYS).map(|nth| format!("key:{nth}")));
+            assert_eq!(cluster.client(1).call(&eval).unwrap().error_code(), Some("MISCONF"));
+
+            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64 + 2));
+            assert_eq!(run(cluster, 1, "TTL key:0"), Value::Integer(-1));
+            assert_eq!(run(cluster, 1, "GET key:0"), Value::bulk(&value));
+            for commands in ["PERSIST key:#", "SDIFFSTORE new set set", "EXPIRE key:# 0"] {
+                let reply = exec_each(cluster, 2, commands);
+                assert!(matches!(reply, Value::Array(_)), "{commands}: {reply:?}");
+            }
+            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(2));
+        }
+    });
+}
+
+/// Each shard's part alone would fit.
+#[test]
+fn txn_across_shards_that_exceeds_the_free_space_is_refused_before_it_is_decided() {
+    simulate(|| {
+        let args = "--level linear --vnodes 4 --segment-size 1mb --uncertain-closes no";
+        let cluster = &Cluster::with(Options::new(3, 3, 2, 2).args(args));
+        run_each(cluster, 1, 0..KEYS, &format!("SET key:# {}", random_text(VALUE_SIZE)));
+        settle();
+        (1..=3).for_each(|node| cluster.set_disk_space(node, Some(3 << 20)));
+        for commands in ["EXPIRE key:# 1000", "RENAME key:# new:#"] {
+            let reply = exec_each(cluster, 2, commands);
+            assert!(reply.text().contains("MISCONF"), "{commands}: {reply:?}");
+        }
+        let ttls = exec_each(cluster, 2, "TTL key:#");
+        assert_eq!(ttls, Value::Array(vec![Value::Integer(-1); KEYS]));
+        let deleted = exec_each(cluster, 2, "EXPIRE key:# 0");
+        assert_eq!(deleted, Value::Array(vec![Value::Integer(1); KEYS]));
+    });
+}
+
+#[test]
+fn script_that_rewrites_values_stops_at_its_share_of_maxmemory() {
+    simulate(|| {
+        let cluster = &start(1, (1, 1, 1), "--maxmemory 64mb");
+        for call in ["'EXPIRE', i, 1000", "'RENAME', i, -i"] {
+            run_each(cluster, 1, 1..201, &format!("SET # {}", random_text(VALUE_SIZE)));
+            let script = format!("for i = 1, 200 do redis.call({call}) end return 'all'");
+            let reply = cluster.client(1).call(&["EVAL", &script, "0"]).unwrap();
+            assert!(reply.text().contains("has changed too much"), "{call}: {reply:?}");
+        }
+    });
+}
