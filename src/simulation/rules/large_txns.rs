@@ -62,6 +62,20 @@ fn txn_whose_values_exceed_the_free_space_is_refused_before_it_begins() {
     });
 }
 
+/// Its records would fit, but its values could not leave memory again.
+#[test]
+fn txn_that_edits_more_cold_values_than_the_disk_can_take_is_refused() {
+    simulate(|| {
+        let cluster = &start(1, (1, 1, 1), "--segment-size 1mb --maxmemory 4mb");
+        run_each(cluster, 1, 0..KEYS, &format!("SET key:# {}", random_text(6 * VALUE_SIZE)));
+        settle();
+        cluster.set_disk_space(1, Some(2 << 20));
+        let reply = exec_each(cluster, 1, "APPEND key:# x");
+        assert!(reply.text().contains("MISCONF"), "{reply:?}");
+        assert_eq!(exec_each(cluster, 1, "SET key:# x"), Value::Array(vec![Value::ok(); KEYS]));
+    });
+}
+
 /// Each shard's part alone would fit.
 #[test]
 fn txn_across_shards_that_exceeds_the_free_space_is_refused_before_it_is_decided() {

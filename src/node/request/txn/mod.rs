@@ -619,9 +619,7 @@ impl TxnExecutor<'_, '_> {
         commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
         out: &mut Reply,
     ) -> bool {
-        if commands.clone().any(|(spec, _)| spec.rewrites_values())
-            && !has_space_for_multi(self.txn, commands, self.now)
-        {
+        if !has_space_for_multi(self.txn, commands, self.now) {
             out.error(no_space_error());
             return false;
         }

@@ -29,15 +29,36 @@ const TRACKED_SIZE_MIN: usize = 1 << 10;
 pub(super) type EstimatedCommand<'a> = (&'static Spec, &'a [&'a [u8]]);
 
 /// Whether the disk has space for the commands of a MULTI.
-#[inline(never)] // Common requests skip it.
 pub(super) fn has_space_for_multi<'a>(
     txn: &mut TxnGuard<'_>,
     commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
     now: UnixMs,
 ) -> bool {
-    [None, Some(now)].into_iter().any(|dry_run_at| {
-        txn.has_space_for(SizeEstimate::new(txn).total(&mut commands.clone(), dry_run_at))
-    })
+    if txn.has_cold() && !txn.has_space_for(edited_cold_size(txn, &mut commands.clone())) {
+        return false;
+    }
+    !commands.clone().any(|(spec, _)| spec.rewrites_values())
+        || [None, Some(now)].into_iter().any(|dry_run_at| {
+            txn.has_space_for(SizeEstimate::new(txn).total(&mut commands.clone(), dry_run_at))
+        })
+}
+
+/// The cold values that these commands edit. Each stays in memory until it is logged again.
+fn edited_cold_size(
+    txn: &TxnGuard<'_>,
+    commands: &mut dyn Iterator<Item = EstimatedCommand<'_>>,
+) -> usize {
+    let mut sizes = BTreeMap::new();
+    // SET may return the old value, but does not keep it.
+    for (spec, args) in
+        commands.filter(|(spec, _)| spec.flags.has(Flag::Write) && spec.name != "set")
+    {
+        for edited in spec.key_specs.iter().filter(|it| it.accesses.has(Access::Rw)) {
+            let keys = edited.positions(args).into_iter().flatten().map(|at| args[at]);
+            sizes.extend(keys.filter_map(|key| Some((key, txn.read(key)?.cold_size(key)?))));
+        }
+    }
+    sizes.values().sum()
 }
 
 /// About how many bytes those commands log.
