@@ -209,6 +209,7 @@ impl PeerHandler for NodePeerHandler {
         }
         node.repair.gc.on_gc_link_up(index);
         node.regions.on_link_up(peer);
+        node.executor.forwarder.served_pops.on_link_up(index, handshake.run);
         node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
         node.metrics.connected_peers.add(1);
         debug!(%peer, boot = boot.0, "peer connected");

@@ -81,6 +81,7 @@ impl ReadRetry {
 #[derive(Debug)]
 pub(crate) struct RemoteBlock {
     pub(crate) request: OwnedRequest,
+    pub(crate) sent_at: MonotonicMs,
     /// Why it must end, if that was requested. The peer is notified until it replies.
     pub(crate) ending: Option<UnblockReason>,
     pub(crate) unserved: Option<RerouteTime>,
@@ -92,7 +93,7 @@ pub(crate) struct RemoteBlock {
 #[derive(Debug, Default)]
 pub(crate) struct PopQuery {
     pub(crate) answered: MemberSet,
-    pub(crate) is_served: bool,
+    pub(crate) may_be_served: bool,
 }
 
 /// When to reroute a request whose peer is no longer the coordinator.
@@ -105,10 +106,16 @@ pub(crate) enum RerouteTime {
 
 impl RemoteBlock {
     /// Creates the state if `request` is a blocking command.
-    pub(crate) fn of(request: &Request<'_>) -> Option<Box<RemoteBlock>> {
+    pub(crate) fn of(request: &Request<'_>, sent_at: MonotonicMs) -> Option<Box<RemoteBlock>> {
         let owned = || OwnedRequest::of(request);
         let remote = || {
-            Box::new(RemoteBlock { request: owned(), ending: None, unserved: None, query: None })
+            Box::new(RemoteBlock {
+                request: owned(),
+                sent_at,
+                ending: None,
+                unserved: None,
+                query: None,
+            })
         };
         request.can_block().then(remote)
     }

@@ -553,7 +553,7 @@ impl Inflight {
         }
     }
 
-    /// Removes the unserved requests that are due for rerouting.
+    /// Removes the unserved requests that are due for rerouting, oldest first.
     fn take_unserved(&self) -> Vec<ForwardedRequest> {
         let mut forwards = self.forwards.lock();
         let unserved = |forward: &ForwardedRequest| {
@@ -569,6 +569,7 @@ impl Inflight {
                 _ => due.extend(forwards.remove(key)),
             }
         }
+        due.sort_by_key(|forward| forward.routing_deadline);
         due
     }
 }

@@ -257,7 +257,7 @@ impl Forwarder {
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         let writes = request.writes() && !is_read_only_txn(request);
-        let remote_block = RemoteBlock::of(request);
+        let remote_block = RemoteBlock::of(request, batch.monotonic);
         let is_deferred = reply_to.is_whole_request() && self.local.pubsub.is_peer_active(peer);
         if let Some(origin) = reply_to.peer().filter(|_| is_script(request)) {
             self.local.pubsub.lose_script_reads(batch, origin);

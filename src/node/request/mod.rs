@@ -138,6 +138,7 @@ impl Executor {
             replication: replication.clone(),
             inflight: inflight.clone(),
             notices: Mutex::default(),
+            processes: Mutex::default(),
         });
         Arc::new_cyclic(|executor| {
             let receiver = Arc::new(ReplicaReceiver {

@@ -13,19 +13,21 @@
 //! ```
 //!
 //! Invariant: it is routed again only when all linked peers have answered, and its coordinator has
-//! too or is down.
+//! too or is down. Notices are kept in memory, so a replica that has restarted meanwhile makes the
+//! request uncertain, unless the coordinator itself remembers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::cluster::Cluster;
 use crate::cluster::capabilities::Capability;
-use crate::common::Request;
 use crate::common::batch::Batch;
 use crate::common::forwarded_request::{ForwardedRequest, RerouteTime};
 use crate::common::slab::SlabKey;
+use crate::common::{Request, keys_of};
 use crate::replication::Replication;
 use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::time::MonotonicMs;
 use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_command::table::lookup_internal;
@@ -48,6 +50,8 @@ pub(crate) struct ServedPops {
     /// Request ids by coordinator, client's node and request slot. That node reuses a slot only when
     /// its request has ended, so the last notice is enough.
     pub(super) notices: Mutex<HashMap<(NodeId, NodeId, usize), u64>>,
+    /// The random number of each peer's process, and when that was first linked.
+    pub(super) processes: Mutex<HashMap<MemberIndex, (u64, MonotonicMs)>>,
 }
 
 /// Whether a request is a blocking command, which runs as a transaction if it spans vnodes.
@@ -78,6 +82,14 @@ impl ServedPops {
         }
     }
 
+    /// Records a new link to the process `run` of `peer`.
+    pub(crate) fn on_link_up(&self, peer: MemberIndex, run: u64) {
+        let mut processes = self.processes.lock();
+        if processes.get(&peer).is_none_or(|&(known, _)| known != run) {
+            processes.insert(peer, (run, self.cluster.monotonic_now()));
+        }
+    }
+
     /// Handles a message of `peer` about the request `id`.
     pub(crate) fn on_message(&self, batch: &mut Batch, peer: MemberIndex, id: u64, step: PopStep) {
         let sender = self.cluster.routes.node(peer);
@@ -92,7 +104,7 @@ impl ServedPops {
                 let query = forwards.find(SlabKey::of(id)).and_then(|it| it.pop_query_mut());
                 if let Some(query) = query {
                     query.answered.insert(peer);
-                    query.is_served |= is_served;
+                    query.may_be_served |= is_served;
                 }
             }
         }
@@ -107,7 +119,9 @@ impl ServedPops {
         }
         drop(forwards);
         if !asking.is_empty() {
-            self.inflight.fail_forwards(batch, |_, it| it.pop_query().is_some_and(|q| q.is_served));
+            self.inflight.fail_forwards(batch, |_, it| {
+                it.pop_query().is_some_and(|query| query.may_be_served)
+            });
         }
     }
 
@@ -119,8 +133,8 @@ impl ServedPops {
         if remote.unserved.replace(RerouteTime::Now) == Some(RerouteTime::Soon) {
             return;
         }
-        query.is_served |= self.has_notice(routes.node(lost), self.cluster.id(), id);
-        let mut is_open = query.is_served;
+        query.may_be_served |= self.has_notice(routes.node(lost), self.cluster.id(), id);
+        let mut is_open = query.may_be_served;
         for peer in self.cluster.peers().filter(|&peer| !query.answered.contains(peer)) {
             if !self.is_capable(peer) || routes.reachability(peer) == Reachability::Down {
                 continue;
@@ -131,7 +145,21 @@ impl ServedPops {
             }
             is_open |= is_linked || peer == lost;
         }
-        if !is_open {
+        if is_open {
+            return;
+        }
+        let remembers =
+            |peer| self.processes.lock().get(&peer).is_some_and(|it| it.1 <= remote.sent_at);
+        let is_replica = |peer| {
+            remote.request.with(|request| {
+                keys_of(request).any(|key| routes.receives_writes(self.cluster.vnode_of(key), peer))
+            })
+        };
+        query.may_be_served = match query.answered.contains(lost) {
+            true => !remembers(lost),
+            false => query.answered.iter().any(|peer| !remembers(peer) && is_replica(peer)),
+        };
+        if !query.may_be_served {
             remote.query = None;
         }
     }

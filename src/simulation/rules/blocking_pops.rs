@@ -50,6 +50,22 @@ fn served_pop_is_not_repeated_on_the_next_link_to_its_coordinator() {
     });
 }
 
+#[test]
+fn served_pop_is_not_repeated_after_a_restart_has_erased_its_notice() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let mut served = block_at(cluster, 3, "BLMOVE queue taken LEFT RIGHT 0");
+        cluster.stall(&[1], &[3]);
+        run(cluster, 1, "RPUSH queue a b");
+        run(cluster, 1, "SET barrier 1");
+        cluster.kill(2);
+        cluster.restart(2);
+        cluster.kill(1);
+        assert_eq!(served.receive().unwrap().error_code(), Some("UNCERTAIN"));
+        assert_eq!(run(cluster, 2, "LLEN taken"), Value::Integer(1));
+    });
+}
+
 /// n2 sends a blocking command again, and has no quorum by then.
 #[test]
 fn blocking_pop_whose_reply_is_lost_does_not_answer_that_nothing_was_done() {
