@@ -37,7 +37,7 @@ const RECORD_SIZE_MAX: usize = 16 << 10;
 const INLINE_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Fewer records are merged before another thread has started. A transaction has one for each key.
-const RECORDS_MIN: Threshold = Threshold { product: 128, tests: 4 };
+const RECORDS_MIN: Threshold = Threshold { product: 64, tests: 4 };
 
 /// A thread must get so many records of an average wave to be worth waking.
 const SHARE_MIN: Threshold = Threshold { product: 8, tests: 1 };
