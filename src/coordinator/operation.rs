@@ -502,7 +502,8 @@ impl QuorumOperation {
     }
 
     fn update_snapshots(&mut self, current: KeySnapshots) {
-        if current == self.snapshots {
+        // A summary comes and goes as its value is loaded and spilled.
+        if current.iter().map(|it| it.digest).eq(self.snapshots.iter().map(|it| it.digest)) {
             return;
         }
         self.snapshots = current;
