@@ -413,6 +413,11 @@ impl Batch {
         self.added_size > ADDED_SIZE_MAX
     }
 
+    /// The size of its buffer for records, which even a short request can make large.
+    pub fn records_capacity(&self) -> usize {
+        self.records.bytes.capacity()
+    }
+
     /// Frees the buffers that large requests have grown. Nothing may be waiting to be sent.
     pub fn release_buffers(&mut self) {
         debug_assert!(self.outgoing.iter().all(OutgoingFrames::is_empty));

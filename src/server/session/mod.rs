@@ -429,12 +429,13 @@ impl Session {
             }
             if self.can_resume(server, reason, input.len(), out.bytes.len()) {
                 let input_size = input.len();
-                self.buffer_size_max = self.buffer_size_max.max(input_size);
                 if self.accepts_pushes && self.pending == 0 {
                     // These replies bypass the queue, and would overtake the pushes in it.
                     self.drain(server, &mut out);
                 }
                 reason = self.run_batch(server, &mut input, &mut scanner, &mut out);
+                self.buffer_size_max =
+                    self.buffer_size_max.max(input_size).max(self.batch.records_capacity());
                 if input_size > REUSE_SIZE_MAX && input.len() <= READ_SIZE {
                     input = BytesMut::from(&input[..]);
                 }

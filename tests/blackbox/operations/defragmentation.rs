@@ -78,3 +78,18 @@ fn large_forwarded_request_and_reply_leave_no_buffers_behind() {
         is_freed.then_some(()).ok_or(format!("{before:?} before, {after:?} now"))
     });
 }
+
+#[test]
+fn short_request_with_large_records_leaves_no_buffer_in_its_connection() {
+    const SIZE: usize = 24 << 20;
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).together());
+    let (mut observer, mut client) = (cluster.client(1), cluster.client(1));
+    let before = info(&mut observer, "allocator_allocated");
+    cluster.client(1).call(&[&b"HSET"[..], b"large", b"field", &noise(1, SIZE)]).unwrap();
+    let script = "redis.call('RENAME', 'large', 'new') return redis.call('DEL', 'new')";
+    assert_eq!(client.call(&["EVAL", script, "0"]).unwrap(), Value::Integer(1));
+    until("the buffer is freed", Duration::from_secs(60), || {
+        let grown = info(&mut observer, "allocator_allocated").saturating_sub(before);
+        (grown < SIZE as u64 / 2).then_some(()).ok_or(grown.to_string())
+    });
+}
