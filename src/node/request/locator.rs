@@ -97,6 +97,21 @@ impl KeyLocator {
         }
     }
 
+    /// The bytes of the cold values that a write at level `linear` may log again, judging by this
+    /// replica.
+    pub fn cold_size_in_group(&self, request: &Request<'_>) -> usize {
+        if !self.groups.is_any() || !self.engine.has_memory_limit() || !request.writes() {
+            return 0;
+        }
+        let scheduler = self.group_for(request).ok().flatten().and_then(|it| it.scheduler());
+        match (scheduler, keys_of(request).next()) {
+            (Some(it), Some(key)) if it.engine.store.may_lack_memory() => {
+                it.engine.write_size(request, self.cluster.vnode_of(key)) - request.size()
+            }
+            _ => 0,
+        }
+    }
+
     /// Whether a request names a key of level `linear`.
     pub fn is_linear(&self, request: &Request<'_>) -> bool {
         self.groups.is_any() && !matches!(self.group_for(request), Ok(None))
