@@ -601,11 +601,10 @@ impl VnodeWrite<'_> {
             }
             match decide_spill(block, before, journal) {
                 SpillDecision::Keep => continue,
+                SpillDecision::Append if store.is_replaying() => continue,
+                // The vnode is not idle: the disk may have space at the next pass.
                 SpillDecision::Append
-                    if !appends || !store.has_space_for(journal.vnode, before.bytes) =>
-                {
-                    continue;
-                }
+                    if !appends || !store.has_space_for(journal.vnode, before.bytes) => {}
                 SpillDecision::SecondChance => {
                     let size = before.bytes - before.min_bytes;
                     store.sweep.largest.fetch_max(size, Ordering::Relaxed);

@@ -19,6 +19,9 @@ const STORE_SIZE_MIN: usize = 4 << 20;
 /// So is an excess of less than the target divided by this.
 const EXCESS_DIVISOR: usize = 4;
 
+/// An excess that has stayed, as on a full disk, is tried again at one poll in so many.
+const RETRY_EVERY_POLLS: usize = 32;
+
 /// The buckets that a step visits and the bytes that it frees, at most: about a millisecond.
 const STEP_BUCKETS: usize = 1_024;
 const STEP_BYTES: usize = 512 << 10;
@@ -36,6 +39,7 @@ pub struct SpillBacklog {
     eviction_waits: AtomicUsize,
     /// The memory in use at the last [excess](Self::begin_if_excessive), until that is gone.
     excess_level: AtomicUsize,
+    excess_polls: AtomicUsize,
 }
 
 impl SpillBacklog {
@@ -53,7 +57,7 @@ impl SpillBacklog {
     }
 
     /// The same if requests have left much more than they spill. An excess that cannot be spilled is
-    /// tried again only when it has grown.
+    /// tried again when it has grown, or after many calls.
     pub fn begin_if_excessive(store: &Store) {
         if !store.sweep.can_spill() || store.eviction.replaces_spilling() {
             return;
@@ -63,7 +67,11 @@ impl SpillBacklog {
         if used <= target + target / EXCESS_DIVISOR {
             backlog.excess_level.store(0, Ordering::Relaxed);
         } else if backlog.level() == 0
-            && backlog.excess_level.fetch_max(used, Ordering::Relaxed) < used
+            && (backlog.excess_level.fetch_max(used, Ordering::Relaxed) < used
+                || backlog
+                    .excess_polls
+                    .fetch_add(1, Ordering::Relaxed)
+                    .is_multiple_of(RETRY_EVERY_POLLS))
         {
             SpillBacklog::begin(store);
         }
