@@ -1,10 +1,13 @@
 //! Short transactions and scripts that log long values again keep to the limits of disk and memory.
 
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
 
-use super::{EVENTUAL, QUORUM, random_text, run, run_each, settle, start};
+use super::memory_limits::info_field;
+use super::{EVENTUAL, QUORUM, ROUND_TRIP, WITHIN, random_text, run, run_each, settle, start};
 
 const KEYS: usize = 40;
 const VALUE_SIZE: usize = 100_000;
@@ -106,5 +109,66 @@ fn script_that_rewrites_values_stops_at_its_share_of_maxmemory() {
             let reply = cluster.client(1).call(&["EVAL", &script, "0"]).unwrap();
             assert!(reply.text().contains("has changed too much"), "{call}: {reply:?}");
         }
+    });
+}
+
+#[test]
+fn txn_that_copies_more_than_maxdisk_allows_is_refused() {
+    simulate(|| {
+        for level in ["", "--level linear"] {
+            let cluster = &start(1, (1, 1, 1), &format!("--maxdisk 32mb {level}"));
+            run(cluster, 1, &format!("SET key {}", random_text(4 * VALUE_SIZE)));
+            let reply = exec_each(cluster, 1, "COPY key new:#");
+            assert!(reply.text().contains("'maxdisk'"), "{level}: {reply:?}");
+            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(1));
+        }
+    });
+}
+
+#[test]
+fn values_that_a_script_has_edited_on_a_full_disk_are_spilled_once_it_has_space() {
+    simulate(|| {
+        let cluster = &start(1, (1, 1, 1), "--segment-size 1mb --maxmemory 4mb");
+        run_each(cluster, 1, 0..KEYS, &format!("SET # {}", random_text(6 * VALUE_SIZE)));
+        settle();
+        cluster.set_disk_space(1, Some(1 << 20));
+        let script = format!("for i = 1, {KEYS} do redis.call('APPEND', i - 1, 'x') end return 1");
+        assert_eq!(cluster.client(1).call(&["EVAL", &script, "0"]).unwrap(), Value::Integer(1));
+        settle();
+        assert!(info_field(cluster, 1, "used_memory") > 10 << 20, "nothing can be spilled");
+        cluster.set_disk_space(1, None);
+        until("memory returns", WITHIN, || match info_field(cluster, 1, "used_memory") {
+            used if used < 5 << 20 => Ok(()),
+            used => Err(used.to_string()),
+        });
+    });
+}
+
+#[test]
+fn txn_that_reads_cold_values_at_quorum_repairs_nothing() {
+    simulate(|| {
+        let cluster = &start(3, QUORUM, "--maxmemory 4mb");
+        run_each(cluster, 1, 0..KEYS, &format!("SET key:# {}", random_text(6 * VALUE_SIZE)));
+        settle();
+        assert!(matches!(exec_each(cluster, 1, "GETRANGE key:# 0 1"), Value::Array(_)));
+        assert_eq!(info_field(cluster, 1, "read_repairs"), 0);
+    });
+}
+
+/// Otherwise the group's other clients would wait for all of them.
+#[test]
+fn pipeline_at_linear_has_only_a_window_of_cold_values_in_flight() {
+    simulate(|| {
+        let cluster = &start(3, QUORUM, "--level linear --maxmemory 2mb");
+        run_each(cluster, 1, 0..100, &format!("SET # {}", random_text(VALUE_SIZE)));
+        settle();
+        let begun = || info_field(cluster, 3, "total_commands_processed");
+        let (mut client, before) = (cluster.client(3), begun());
+        cluster.stall(&[1, 2], &[3]);
+        (0..100).for_each(|nth| client.send(&["EXPIRE", &nth.to_string(), "999"]).unwrap());
+        thread::sleep(ROUND_TRIP);
+        assert!((10..50).contains(&(begun() - before)), "{}", begun() - before);
+        cluster.heal();
+        (0..100).for_each(|_| assert_eq!(client.receive().unwrap(), Value::Integer(1)));
     });
 }

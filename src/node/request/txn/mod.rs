@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use declared_keys::declares_all_keys;
 use script::ScriptArgs;
-use size_estimate::{EstimatedCommand, has_space_for_multi, has_space_for_script, no_space_error};
+use size_estimate::{EstimatedCommand, check_multi_size, has_space_for_script};
 use smallvec::SmallVec;
 use watch::{watch_digest, write_watch_digests};
 
@@ -619,8 +619,9 @@ impl TxnExecutor<'_, '_> {
         commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
         out: &mut Reply,
     ) -> bool {
-        if !has_space_for_multi(self.txn, commands, self.now) {
-            out.error(no_space_error());
+        let maxdisk = self.executor.engine.data_limits().disk;
+        if let Err(why) = check_multi_size(self.txn, commands, maxdisk, self.now) {
+            out.error(why);
             return false;
         }
         self.txn.begin_multi();

@@ -8,12 +8,14 @@
 use std::collections::BTreeMap;
 
 use crate::common::LocatedKey;
+use crate::engine::WriteError;
 use crate::request::invoke::Invocation;
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::time::UnixMs;
 use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::spec::flags::{Access, AclCategory, Flag};
 use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_coordinator::data_limits::disk_claim;
 use kvorum_resp::reply::Reply;
 use kvorum_storage::store::disk_space::{LoggedSize, UNCHECKED_SIZE_MAX};
 use kvorum_storage::store::txn::TxnGuard;
@@ -28,19 +30,31 @@ const TRACKED_SIZE_MIN: usize = 1 << 10;
 /// A command's spec and arguments.
 pub(super) type EstimatedCommand<'a> = (&'static Spec, &'a [&'a [u8]]);
 
-/// Whether the disk has space for the commands of a MULTI.
-pub(super) fn has_space_for_multi<'a>(
+/// Checks the commands of a MULTI against `maxdisk` and the free space.
+///
+/// # Errors
+/// They do not fit; the text of the error reply.
+pub(super) fn check_multi_size<'a>(
     txn: &mut TxnGuard<'_>,
     commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
+    maxdisk: u64,
     now: UnixMs,
-) -> bool {
+) -> Result<(), String> {
     if txn.has_cold() && !txn.has_space_for(edited_cold_size(txn, &mut commands.clone())) {
-        return false;
+        return Err(no_space_error());
     }
-    !commands.clone().any(|(spec, _)| spec.rewrites_values())
-        || [None, Some(now)].into_iter().any(|dry_run_at| {
-            txn.has_space_for(SizeEstimate::new(txn).total(&mut commands.clone(), dry_run_at))
-        })
+    if !commands.clone().any(|(spec, _)| spec.rewrites_values()) {
+        return Ok(());
+    }
+    let mut check = |dry_run_at| {
+        let size = SizeEstimate::new(txn).total(&mut commands.clone(), dry_run_at);
+        // Any request may pass that limit, but not by more than the limit itself.
+        if maxdisk > 0 && disk_claim(size as u64, 0) > maxdisk {
+            return Err(format!("{EXEC_ABORT_PREFIX}{}", WriteError::DiskLimit));
+        }
+        txn.has_space_for(size).then_some(()).ok_or_else(no_space_error)
+    };
+    check(None).or_else(|_| check(Some(now)))
 }
 
 /// The cold values that these commands edit. Each stays in memory until it is logged again.
@@ -61,7 +75,7 @@ fn edited_cold_size(
     sizes.values().sum()
 }
 
-/// About how many bytes those commands log.
+/// About how many bytes the commands of a MULTI log.
 pub(super) fn size_of_multi<'a>(
     txn: &TxnGuard<'_>,
     commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
