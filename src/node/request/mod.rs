@@ -137,6 +137,7 @@ impl Executor {
             cluster: cluster.clone(),
             replication: replication.clone(),
             inflight: inflight.clone(),
+            blocked: local.blocked.clone(),
             notices: Mutex::default(),
             processes: Mutex::default(),
         });

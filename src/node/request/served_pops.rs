@@ -22,6 +22,7 @@ use std::sync::Arc;
 use crate::cluster::Cluster;
 use crate::cluster::capabilities::Capability;
 use crate::common::batch::Batch;
+use crate::common::blocked_clients::BlockedClients;
 use crate::common::forwarded_request::{ForwardedRequest, RerouteTime};
 use crate::common::slab::SlabKey;
 use crate::common::{Request, keys_of};
@@ -47,6 +48,7 @@ pub(crate) struct ServedPops {
     pub(super) cluster: Arc<Cluster>,
     pub(super) replication: Arc<Replication>,
     pub(super) inflight: Arc<Inflight>,
+    pub(super) blocked: Arc<BlockedClients>,
     /// Request ids by coordinator, client's node and request slot. That node reuses a slot only when
     /// its request has ended, so the last notice is enough.
     pub(super) notices: Mutex<HashMap<(NodeId, NodeId, usize), u64>>,
@@ -95,6 +97,8 @@ impl ServedPops {
         let sender = self.cluster.routes.node(peer);
         match step {
             PopStep::Notice(origin) => self.record(sender, origin, id),
+            // An attempt that waits for replicas or the disk may still pop. The peer asks again.
+            PopStep::Query(_) if self.blocked.table.lock().forwarded.contains_key(&(peer, id)) => {}
             PopStep::Query(coordinator) => {
                 let step = PopStep::Answer(self.has_notice(coordinator, sender, id));
                 batch.to(peer).send(&Message::Pop { id, step });

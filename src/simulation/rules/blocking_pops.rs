@@ -1,10 +1,11 @@
 //! A blocking write whose link breaks keeps waiting, unless it has run.
 
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
 
-use super::{EVENTUAL, QUORUM, run, settle, start};
+use super::{EVENTUAL, QUORUM, ROUND_TRIP, run, settle, start};
 
 fn block_at(cluster: &Cluster, node: usize, words: &str) -> Client {
     let mut client = cluster.client(node);
@@ -63,6 +64,26 @@ fn served_pop_is_not_repeated_after_a_restart_has_erased_its_notice() {
         cluster.kill(1);
         assert_eq!(served.receive().unwrap().error_code(), Some("UNCERTAIN"));
         assert_eq!(run(cluster, 2, "LLEN taken"), Value::Integer(1));
+    });
+}
+
+#[test]
+fn pop_that_still_waits_for_its_quorum_is_not_repeated_on_the_next_link() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "");
+        run(cluster, 1, "RPUSH queue a b");
+        settle();
+        cluster.stall(&[1], &[2, 3]);
+        let mut client = cluster.client(3);
+        client.send(&["BLMOVE", "queue", "taken", "LEFT", "RIGHT", "0"]).unwrap();
+        thread::sleep(ROUND_TRIP);
+        cluster.partition(&[1], &[3]);
+        cluster.heal();
+        cluster.stall(&[1, 2], &[1, 2]);
+        thread::sleep(8 * ROUND_TRIP);
+        cluster.heal();
+        assert_eq!(client.receive().unwrap().error_code(), Some("UNCERTAIN"));
+        assert_eq!(run(cluster, 1, "LLEN taken"), Value::Integer(1));
     });
 }
 
