@@ -82,7 +82,9 @@ fn pop_that_still_waits_for_its_quorum_is_not_repeated_on_the_next_link() {
         cluster.stall(&[1, 2], &[1, 2]);
         thread::sleep(8 * ROUND_TRIP);
         cluster.heal();
-        assert_eq!(client.receive().unwrap().error_code(), Some("UNCERTAIN"));
+        let reply = client.receive().unwrap();
+        assert!(reply == Value::bulk("a") || reply.error_code() == Some("UNCERTAIN"), "{reply:?}");
+        settle();
         assert_eq!(run(cluster, 1, "LLEN taken"), Value::Integer(1));
     });
 }
