@@ -130,9 +130,13 @@ fn values_that_a_script_has_edited_on_a_full_disk_are_spilled_once_it_has_space(
     simulate(|| {
         let cluster = &start(1, (1, 1, 1), "--segment-size 1mb --maxmemory 4mb");
         run_each(cluster, 1, 0..KEYS, &format!("SET # {}", random_text(6 * VALUE_SIZE)));
+        // Later changes of the TTL log only that.
+        run_each(cluster, 1, 0..KEYS, "EXPIRE # 1000");
         settle();
         cluster.set_disk_space(1, Some(1 << 20));
-        let script = format!("for i = 1, {KEYS} do redis.call('APPEND', i - 1, 'x') end return 1");
+        let script = format!(
+            "redis.call('INCR', 'n') for i = 0, {KEYS} do redis.call('PERSIST', i) end return 1"
+        );
         assert_eq!(cluster.client(1).call(&["EVAL", &script, "0"]).unwrap(), Value::Integer(1));
         settle();
         assert!(info_field(cluster, 1, "used_memory") > 10 << 20, "nothing can be spilled");
