@@ -85,9 +85,12 @@ pub(crate) struct LogOutage(u64);
 pub(crate) struct LogOutages(AtomicU64);
 
 impl LogOutages {
-    /// Begins an outage, or ends the present one.
-    pub(crate) fn toggle(&self) {
-        self.0.fetch_add(1, Ordering::AcqRel);
+    pub(crate) fn begin(&self) {
+        self.0.fetch_or(1, Ordering::AcqRel);
+    }
+
+    pub(crate) fn end(&self, outage: LogOutage) {
+        self.0.fetch_max(outage.0 + 1, Ordering::AcqRel);
     }
 
     pub(crate) fn current(&self) -> Option<LogOutage> {

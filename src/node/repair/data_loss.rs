@@ -119,10 +119,10 @@ impl RepairService {
         let Some(log) = &self.engine.log else { return };
         let (error, routes) = (log.write_error(), &self.cluster.routes);
         routes.set_log_failing(routes.me(), error.is_some());
-        match (error, self.engine.is_ignoring_changes()) {
-            (Some(why), false) => {
+        match (error, self.engine.log_outages.current()) {
+            (Some(why), None) => {
                 error!(why, "WAL is not writable; rejecting writes, still serving reads");
-                self.engine.log_outages.toggle();
+                self.engine.log_outages.begin();
                 self.pending_sync.update(|pending, out| pending.on_wal_writable(false, out));
                 self.cluster.update_local_state(&self.engine);
                 // A link on which a write was dropped must not acknowledge anything more. The next
@@ -131,12 +131,12 @@ impl RepairService {
                     self.replication.break_stream(peer);
                 }
             }
-            (None, true) => {
+            (None, Some(outage)) => {
                 info!("WAL is writable again");
                 // Start recovery first, or the node would briefly be eligible despite the writes
                 // that it missed.
                 self.begin_recovery(&DataLoss::unacknowledged());
-                self.engine.log_outages.toggle();
+                self.engine.log_outages.end(outage);
                 self.pending_sync.update(|pending, out| pending.on_wal_writable(true, out));
                 self.cluster.update_local_state(&self.engine);
                 self.replication.broadcast_status(&self.engine);
