@@ -39,6 +39,11 @@ impl QueueDepth {
     pub(super) fn set(&self, queued: usize, unacked: usize) {
         self.queued.store(queued, Ordering::Relaxed);
         self.unacked.store(unacked, Ordering::Relaxed);
+        self.wake();
+    }
+
+    /// Has the waiter check its condition again.
+    pub fn wake(&self) {
         if self.has_waiter.load(Ordering::Relaxed) {
             self.drained.notify_one();
         }

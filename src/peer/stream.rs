@@ -173,6 +173,7 @@ pub struct ReplicationStream {
     /// Whether the peer supports parts, and the unsent remainders of large records.
     sends_parts: bool,
     parts: VecDeque<Bytes>,
+    part_bytes: usize,
     /// Bytes of parts sent since the peer's last acknowledgement.
     part_bytes_in_flight: usize,
     phase: StreamPhase,
@@ -217,6 +218,7 @@ impl ReplicationStream {
             sending: 0,
             sends_parts: false,
             parts: VecDeque::new(),
+            part_bytes: 0,
             part_bytes_in_flight: 0,
             phase: StreamPhase::Disconnected,
             catch_up_seq: 0,
@@ -287,7 +289,8 @@ impl ReplicationStream {
 
     /// Bytes of the buffers that contain unacknowledged changes.
     pub(crate) fn unacked_bytes(&self) -> usize {
-        self.retained_bytes + self.ready_bytes + self.open.len()
+        // Unsent parts are retained too, unless the backlog is too small for them.
+        self.retained_bytes.max(self.part_bytes) + self.ready_bytes + self.open.len()
     }
 
     /// The buffer for appending frames in place while [`ReplicationStream::is_live`], with room for
@@ -602,6 +605,7 @@ impl ReplicationStream {
         self.sending = 0;
         self.sends_parts = false;
         self.parts.clear();
+        self.part_bytes = 0;
         self.part_bytes_in_flight = 0;
         self.in_flight.clear();
         self.in_flight_bytes = 0;
@@ -725,6 +729,7 @@ impl ReplicationStream {
     fn begin_parts(&mut self, piece: &StreamPiece) -> Bytes {
         let (vnode, record) = decode_rep(&piece.bytes).expect("a long piece is a change");
         self.parts.push_back(piece.bytes.slice_ref(record));
+        self.part_bytes += record.len();
         let mut frame = BytesMut::new();
         // A frame's size fits in 32 bits, so the record's does too.
         Message::RepDeferred { vnode, size: record.len() as u32 }.encode(&mut frame);
@@ -738,6 +743,7 @@ impl ReplicationStream {
         }
         let rest = self.parts.front_mut()?;
         let bytes = rest.split_to(rest.len().min(CHUNK_SIZE));
+        self.part_bytes -= bytes.len();
         self.part_bytes_in_flight += bytes.len();
         if rest.is_empty() {
             self.parts.pop_front();

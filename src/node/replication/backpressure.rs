@@ -17,6 +17,8 @@
 //!
 //! Invariant: nothing waits for a peer that is not quorum-eligible or has no link.
 
+use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::MutexGuard;
@@ -54,6 +56,36 @@ pub(crate) enum CapacityWait {
     ReplyDrain(MemberIndex),
 }
 
+/// Counts the records of an admitted write as unacknowledged, while it waits for a quorum round.
+/// Otherwise any number of writes would pass the same check.
+pub(crate) struct Reservation {
+    replication: Arc<Replication>,
+    size: usize,
+}
+
+impl Reservation {
+    /// `None` unless `size` is large. As it is an estimate, it alone never holds up small writes.
+    pub(crate) fn new(replication: &Arc<Replication>, size: usize) -> Option<Reservation> {
+        let size = Some(size.min(UNACKED_MAX)).filter(|&size| size >= LARGE)?;
+        replication.reserved.fetch_add(size, Ordering::Relaxed);
+        Some(Reservation { replication: replication.clone(), size })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let replication = &self.replication;
+        replication.reserved.fetch_sub(self.size, Ordering::Relaxed);
+        replication.cluster.peers().for_each(|peer| replication.queue_depth(peer).wake());
+    }
+}
+
+impl fmt::Debug for Reservation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Reservation").field(&self.size).finish()
+    }
+}
+
 impl Replication {
     fn queue_depth(&self, peer: MemberIndex) -> &QueueDepth {
         &self.peers[usize::from(peer)].rate_limiter.queue_depth
@@ -86,8 +118,9 @@ impl Replication {
         let eligible = replicas.filter(|&&peer| {
             peer != me && self.cluster.routes.reachability(peer).is_quorum_eligible()
         });
+        let reserved = self.reserved.load(Ordering::Relaxed);
         let (slowest, unacked) = eligible
-            .map(|&peer| (peer, self.queue_depth(peer).unacked()))
+            .map(|&peer| (peer, self.queue_depth(peer).unacked() + reserved))
             .max_by_key(|&(_, unacked)| unacked)
             .filter(|&(_, unacked)| unacked >= UNACKED_MAX)?;
         let small_max = match self.maxmemory.load(Ordering::Relaxed) as usize {

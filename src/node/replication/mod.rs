@@ -121,6 +121,8 @@ pub struct Replication {
     peers: Box<[PeerReplication]>,
     /// The node's limit; 0 for none.
     pub(super) maxmemory: AtomicU64,
+    /// The sum of all [reservations](backpressure::Reservation).
+    reserved: AtomicUsize,
     /// Backlog limits per peer.
     backlog: BacklogLimits,
     /// Held while a link comes up, so that all links announce the same incarnation.
@@ -148,6 +150,7 @@ impl Replication {
             peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog, assumed)).collect(),
             backlog,
             maxmemory: AtomicU64::new(0),
+            reserved: AtomicUsize::new(0),
             link_up_lock: Mutex::default(),
             pending_rpcs: Mutex::default(),
             request_timeout_ms,

@@ -24,8 +24,8 @@ use super::quorum::QuorumCoordinator;
 use super::run_detached;
 use super::scheduler::Scheduler;
 use super::txn::busy_script::is_script;
-use super::txn::is_read_only_txn;
 use super::txn::part::is_read_part;
+use super::txn::request_kind::is_read_only_txn;
 
 /// Why the coordinator does not run a request. Nothing was changed.
 #[derive(Debug)]

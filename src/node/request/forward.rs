@@ -48,7 +48,7 @@ use super::permit::Permits;
 use super::router::Router;
 use super::served_pops::ServedPops;
 use super::txn::busy_script::{is_script, may_be_silent};
-use super::txn::is_read_only_txn;
+use super::txn::request_kind::is_read_only_txn;
 
 /// The reply to a request that exceeds the frame size.
 const TOO_LONG_REPLY: &[u8] =

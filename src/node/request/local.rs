@@ -26,7 +26,7 @@ use super::group::GroupScope;
 use super::multi_key::MultiKeyCommand;
 use super::parked::ColdRequests;
 use super::store_role::StoreRole;
-use super::txn::loads_on_demand;
+use super::txn::request_kind::loads_on_demand;
 use super::txn::script::Scripting;
 
 /// Runs requests on the store of this node, or of one `linear` group.

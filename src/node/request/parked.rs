@@ -36,7 +36,7 @@ use crate::replication::backpressure::CapacityWait;
 use crate::request::group::gated::LEADER_CHANGED;
 use crate::request::group::slot_locks::{SLOT_LOCKED, holds_locks, locks_some_slots, wanted_slots};
 use crate::request::inflight::error_reply;
-use crate::request::txn::is_single_read;
+use crate::request::txn::request_kind::is_single_read;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::MonotonicMs;
 use kvorum_peer::message::FwdStatus;

@@ -768,3 +768,20 @@ fn large_change_is_sent_in_parts_and_resent_whole() {
     again.retain(|(kind, _)| *kind != "link");
     assert_eq!(again, [("whole", record), small(3), small(4)]);
 }
+
+#[test]
+fn unsent_parts_count_as_unacknowledged_beyond_the_backlog() {
+    let mut stream =
+        ReplicationStream::live(BacklogLimits { bytes_max: CHUNK_SIZE, age_ms_max: 1 });
+    stream.enable_parts();
+    let record = [&[2][..], &vec![7; 4 * CHUNK_SIZE]].concat();
+    for _ in 0..10 {
+        let mut long = BytesMut::new();
+        Message::Rep { vnode: VnodeId(1), record: &record }.encode(&mut long);
+        stream.append_owned(long);
+        taken(&mut stream);
+    }
+    assert!(stream.unacked_bytes() > 7 * record.len());
+    stream.on_link_down();
+    assert!(stream.unacked_bytes() < 2 * record.len());
+}

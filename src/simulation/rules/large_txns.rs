@@ -33,9 +33,12 @@ fn txn_whose_values_exceed_the_free_space_is_refused_before_it_begins() {
             run_each(cluster, 1, 0..KEYS, &format!("SET key:# {value}"));
             run_each(cluster, 1, 0..KEYS, &format!("RPUSH list {value}"));
             run(cluster, 1, &format!("SADD set {value}"));
+            run(cluster, 1, "RPUSH ids 0 1");
             settle();
             cluster.set_disk_space(1, Some(2 << 20));
             for commands in [
+                "SORT ids GET key:* STORE new:#",
+                "EVAL redis.call('copy',unpack(KEYS)) 2 key:0 new;COPY new new:#",
                 "RENAME key:# new:#",
                 "COPY key:0 new:#",
                 "EXPIRE key:# 1000",
@@ -53,14 +56,14 @@ fn txn_whose_values_exceed_the_free_space_is_refused_before_it_begins() {
             eval.extend((0..KEYS).map(|nth| format!("key:{nth}")));
             assert_eq!(cluster.client(1).call(&eval).unwrap().error_code(), Some("MISCONF"));
 
-            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64 + 2));
+            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64 + 3));
             assert_eq!(run(cluster, 1, "TTL key:0"), Value::Integer(-1));
             assert_eq!(run(cluster, 1, "GET key:0"), Value::bulk(&value));
             for commands in ["PERSIST key:#", "SDIFFSTORE new set set", "EXPIRE key:# 0"] {
                 let reply = exec_each(cluster, 2, commands);
                 assert!(matches!(reply, Value::Array(_)), "{commands}: {reply:?}");
             }
-            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(2));
+            assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(3));
         }
     });
 }
@@ -174,5 +177,44 @@ fn pipeline_at_linear_has_only_a_window_of_cold_values_in_flight() {
         assert!((10..50).contains(&(begun() - before)), "{}", begun() - before);
         cluster.heal();
         (0..100).for_each(|_| assert_eq!(client.receive().unwrap(), Value::Integer(1)));
+    });
+}
+
+/// Otherwise all of them would be admitted before the first has run, and then fill the streams.
+#[test]
+fn pipeline_at_quorum_begins_only_the_rewrites_that_the_streams_can_take() {
+    simulate(|| {
+        for words in ["EXPIRE {k}# 999", "COPY {k}# new:#"] {
+            let cluster = &start(3, QUORUM, "--maxmemory 4mb");
+            run_each(cluster, 1, 0..60, &format!("SET {{k}}# {}", random_text(5 * VALUE_SIZE)));
+            settle();
+            let begun = || info_field(cluster, 1, "quorum_prechecks");
+            let (mut client, before) = (cluster.client(3), begun());
+            cluster.stall(&[1], &[2, 3]);
+            for words in (0..60).map(|nth| words.replace('#', &nth.to_string())) {
+                client.send(&Vec::from_iter(words.split(' '))).unwrap();
+            }
+            thread::sleep(2 * ROUND_TRIP);
+            assert!((1..20).contains(&(begun() - before)), "{words}: {}", begun() - before);
+            cluster.heal();
+            (0..60).for_each(|_| assert_eq!(client.receive().unwrap(), Value::Integer(1)));
+        }
+    });
+}
+
+/// Its records are short, but a changed value cannot leave memory before the transaction ends.
+#[test]
+fn txn_that_changes_too_many_cold_values_is_refused_and_a_script_stops() {
+    simulate(|| {
+        let cluster = &start(1, (1, 1, 1), "--maxmemory 32mb");
+        run(cluster, 1, &format!("SET first {}", random_text(70 * VALUE_SIZE)));
+        run_each(cluster, 1, 0..KEYS, "COPY first #");
+        settle();
+        let reply = exec_each(cluster, 1, "SETRANGE # 0 !");
+        assert!(reply.text().contains("OOM the transaction would hold"), "{reply:?}");
+        assert_ne!(run(cluster, 1, "GETRANGE 0 0 0"), Value::bulk("!"));
+        let script = format!("for i = 1, {KEYS} do redis.call('SETRANGE', i - 1, 0, '!') end");
+        let reply = cluster.client(1).call(&["EVAL", &script, "0"]).unwrap();
+        assert!(reply.text().contains("has changed too much"), "{reply:?}");
     });
 }

@@ -5,7 +5,6 @@ use std::io;
 use super::overflow::fetch::{fetch_locked, read_blocking};
 use crate::log::position::LogPosition;
 
-use super::block::Block;
 use super::spill::replace_with_stub;
 use super::txn::TxnGuard;
 use super::vnode_write::VnodeWrite;
@@ -18,6 +17,7 @@ const FETCHED_KEYS_MAX: usize = 8_192;
 pub struct LoadedValues {
     keys: Vec<(Vec<u8>, LogPosition)>,
     size: usize,
+    changed_size: usize,
     /// The keys that were fetched since the row caches were last emptied.
     fetched: usize,
 }
@@ -65,23 +65,33 @@ impl LoadedValues {
         if self.size <= size_max {
             return;
         }
-        for (key, position) in std::mem::take(self).keys {
+        self.size = 0;
+        for (key, position) in std::mem::take(&mut self.keys) {
             if let Some(mut keys) = txn.write_key(&key) {
-                spill_again(&mut keys, &key, position);
+                self.changed_size += spill_again(&mut keys, &key, position);
             }
         }
     }
+
+    /// The bytes of those that could not be spilled, because they have changed.
+    pub fn changed_size(&self) -> usize {
+        self.changed_size
+    }
 }
 
-/// Spills a key that was loaded from `position` under this lock, unless it has changed since.
-fn spill_again(keys: &mut VnodeWrite<'_>, key: &[u8], position: LogPosition) {
+/// Spills a key that was loaded from `position` under this lock, or returns its size if it has changed
+/// since.
+fn spill_again(keys: &mut VnodeWrite<'_>, key: &[u8], position: LogPosition) -> usize {
     let hash = keys.seed().hash_key(key);
-    let is_unchanged = |block: &&mut Block| {
-        !block.is_cold() && block.position() == Some(position) && block.has_no_deltas()
+    let Some(block) = keys.table.find_to_move(hash, key).filter(|it| !it.is_cold()) else {
+        return 0;
     };
-    let Some(block) = keys.table.find_to_move(hash, key).filter(is_unchanged) else { return };
     let before = block.footprint();
+    if block.position() != Some(position) || !block.has_no_deltas() {
+        return before.bytes;
+    }
     replace_with_stub(block, position, keys.vnode, keys.store);
     let after = block.footprint();
     keys.resize_blocks(before, after);
+    0
 }

@@ -190,6 +190,7 @@ impl QuorumCoordinator {
             position: QueuePosition::alone(read.queue),
             thread: Default::default(),
             digest_check: Some((peer, asked)),
+            reservation: None,
         }
     }
 }

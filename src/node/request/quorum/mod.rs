@@ -28,6 +28,7 @@ use crate::common::{
 use crate::engine::Engine;
 use crate::pubsub::monitor::RequestOrigin;
 use crate::replication::Replication;
+use crate::replication::backpressure::Reservation;
 use crate::request::admitted::{AdmittedRequest, Confirmation, RequestForm};
 use crate::request::local::LocalExecutor;
 use kvorum_base::hash::Digest;
@@ -57,6 +58,7 @@ use super::quorum::hedge::HedgeTimers;
 use super::quorum::key_order::KeyQueues;
 use super::replica::ReplicaReceiver;
 use super::served_pops::ServedPops;
+use super::txn::request_kind::rewriting_command;
 use digest_read::DigestRead;
 use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
@@ -135,6 +137,8 @@ pub(crate) struct QuorumTask {
     /// The unanswered check that it sent as a digest read, and the peer that it went to.
     pub(super) digest_check: Option<(MemberIndex, SlabKey)>,
     thread: RunThread,
+    /// Until a write has run.
+    reservation: Option<Reservation>,
 }
 
 impl OperationRequest {
@@ -285,6 +289,7 @@ impl QuorumCoordinator {
             position,
             digest_check: None,
             thread: RunThread::Current,
+            reservation: Reservation::new(&self.replication, self.rewritten_size(task)),
         };
         let operation = Arc::new(Mutex::new(operation));
         let slab_key = self.operations.insert(&operation);
@@ -298,6 +303,19 @@ impl QuorumCoordinator {
         self.run_ready_operations(batch);
         batch.operations.started.push(slab_key);
         RequestOutcome::Pending(Progress { is_deferred, ..Progress::BEGUN })
+    }
+
+    /// About how many bytes of stored values a request replicates, under a memory limit.
+    fn rewritten_size(&self, VnodeRequest { request, vnode }: VnodeRequest<'_, '_>) -> usize {
+        let is_limited = request.writes() && self.engine.has_memory_limit();
+        let Some(spec) = is_limited.then(|| rewriting_command(request)).flatten() else { return 0 };
+        let size_of = |(vnode, key)| {
+            let store = &self.engine.store;
+            let size =
+                store.read_unless_busy(vnode, UnixMs(0), || None, |it| it.logged_size(key))?;
+            Some(if spec.builds_value() { size.whole } else { size.with_ttl })
+        };
+        self.engine.keys_with_vnodes(request, vnode).filter_map(size_of).sum()
     }
 
     /// Starts asking the other replicas of a key whether their state has this `digest`. The reply
@@ -325,6 +343,7 @@ impl QuorumCoordinator {
             position: QueuePosition::default(),
             digest_check: None,
             thread: RunThread::Current,
+            reservation: None,
         };
         let operation = Arc::new(Mutex::new(operation));
         let slab_key = self.operations.insert(&operation);
@@ -529,6 +548,7 @@ impl QuorumCoordinator {
         out: &Reply,
     ) -> Option<KeySnapshots> {
         let work = &operation.work;
+        operation.reservation = None;
         operation.reply = ReplyBytes::from_slice(&out.bytes);
         operation.reply_to =
             operation.reply_to.take().map(|reply_to| self.local.attach_publishes(batch, reply_to));

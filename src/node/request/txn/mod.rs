@@ -17,6 +17,7 @@ pub mod function_library;
 mod function_repeat;
 pub(super) mod part;
 pub(super) mod publish;
+pub(super) mod request_kind;
 pub mod script;
 mod size_estimate;
 pub(super) mod space_check;
@@ -26,8 +27,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use declared_keys::declares_all_keys;
+use request_kind::loads_on_demand;
 use script::ScriptArgs;
-use size_estimate::{EstimatedCommand, check_multi_size, has_space_for_script};
+use size_estimate::{
+    EstimatedCommand, changed_cold_size_max, check_multi_size, has_space_for_script,
+    stores_by_pattern,
+};
 use smallvec::SmallVec;
 use watch::{watch_digest, write_watch_digests};
 
@@ -54,7 +59,7 @@ use kvorum_command::spec::event::KeyMutation;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::{AtomicCommand, SessionCommand};
 use kvorum_command::spec::{ExecKind, Spec};
-use kvorum_command::table::{lookup_internal, lookup_spec};
+use kvorum_command::table::lookup_internal;
 use kvorum_command::txn::{self, TxnBuilder, TxnStep};
 use kvorum_coordinator::quorum::Quorum;
 use kvorum_linear::txn::slots::SlotSet;
@@ -83,6 +88,8 @@ use super::write::{WriteContext, replace_reply, written_size};
 /// A transaction makes no more changes once its frames reach this size, because they go to the WAL
 /// and to peers in one piece.
 pub(super) const SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 4;
+
+const TOO_LARGE_ERROR: &str = "ERR the transaction has changed too much: this command was not run";
 
 /// The error for keys in several slots.
 pub(super) const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
@@ -537,50 +544,6 @@ pub(super) fn with_single_command_txn<T>(
     act(&Request { spec, args: &args, slot: None, ..*request })
 }
 
-/// Whether a request is a transaction of one MSET, DEL or UNLINK. Those rarely need the old values,
-/// which together may not fit in memory, so they are not loaded beforehand. Nor are those of a
-/// lock's holder, which must not be parked behind the requests that wait for it.
-pub(super) fn loads_on_demand(request: &Request<'_>) -> bool {
-    let is_split = |step: &TxnStep<'_>| match step {
-        TxnStep::Command(args) => {
-            lookup_spec(args).is_ok_and(|spec| matches!(spec.run, ExecKind::PerKey { .. }))
-        }
-        TxnStep::Replied(_) => false,
-    };
-    std::ptr::eq(request.spec, &txn::specs::PART_HELD)
-        || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
-            && txn::TxnRequest::decode(request.args)
-                .is_some_and(|txn| txn.steps.iter().all(is_split))
-}
-
-/// Whether a request is a transaction of one command that only reads.
-pub(super) fn is_single_read(request: &Request<'_>) -> bool {
-    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One)) && is_read_only_txn(request)
-}
-
-/// Whether a request is a transaction or a script that can neither write nor publish.
-pub(super) fn is_read_only_txn(request: &Request<'_>) -> bool {
-    let is_read = |spec: &Spec| {
-        matches!(spec.run, ExecKind::Atomic(AtomicCommand::EvalRo | AtomicCommand::FCallRo))
-            || !spec.flags.has(Flag::Write) && !spec.flags.has(Flag::Pubsub)
-    };
-    let is_read_step = |step: &TxnStep<'_>| match step {
-        TxnStep::Command(args) => lookup_internal(args).is_ok_and(is_read),
-        TxnStep::Replied(_) => true,
-    };
-    match request.spec.run {
-        ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Exec) => {
-            // A shard's part takes locks or decides its request, whatever its commands are.
-            !request.spec.flags.has(Flag::Denyoom)
-                && !txn::specs::is_part(request.spec)
-                && txn::TxnRequest::decode(request.args)
-                    .is_some_and(|it| it.steps.iter().all(is_read_step))
-        }
-        ExecKind::Atomic(_) => is_read(request.spec),
-        _ => false,
-    }
-}
-
 /// Sorts and deduplicates vnodes into lock order.
 pub(super) fn sorted_vnodes(vnodes: impl Iterator<Item = VnodeId>) -> Vec<VnodeId> {
     let mut sorted = Vec::with_capacity(8);
@@ -613,14 +576,19 @@ impl TxnExecutor<'_, '_> {
         commands.iter().for_each(|command| self.run_step(command, false, out));
     }
 
-    /// Returns `false` after an error reply, if the disk has no space for these commands.
+    /// Returns `false` after an error reply, if disk or memory cannot take these commands.
     fn begin_multi<'a>(
         &mut self,
         commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
         out: &mut Reply,
     ) -> bool {
-        let maxdisk = self.executor.engine.data_limits().disk;
-        if let Err(why) = check_multi_size(self.txn, commands, maxdisk, self.now) {
+        // The arguments of SORT do not name the values that it stores.
+        let mut gathered_size = 0;
+        for (spec, args) in commands.clone().filter(|&command| stores_by_pattern(command)) {
+            self.run_handler(spec, args, &mut Reply::default(), Some(&mut gathered_size));
+        }
+        let engine = &self.executor.engine;
+        if let Err(why) = check_multi_size(engine, self.txn, commands, gathered_size, self.now) {
             out.error(why);
             return false;
         }
@@ -797,7 +765,7 @@ impl TxnExecutor<'_, '_> {
             false => SIZE_MAX,
         };
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
-            return out.error("ERR the transaction has changed too much: this command was not run");
+            return out.error(TOO_LARGE_ERROR);
         }
         if self.is_in_script
             && spec.rewrites_values()
@@ -838,7 +806,7 @@ impl TxnExecutor<'_, '_> {
             self.executor.role.require_together();
         }
         match spec.run {
-            ExecKind::Slot(_) => self.run_handler(spec, args, out),
+            ExecKind::Slot(_) => self.run_handler(spec, args, out, None),
             ExecKind::PerKey { stride, merge, .. } => {
                 let (mut parts, mut ends) =
                     (Reply::new(out.protocol), SmallVec::<[usize; 8]>::new());
@@ -847,7 +815,7 @@ impl TxnExecutor<'_, '_> {
                 for keyed in args[1..].chunks_exact(stride) {
                     let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
                     part_args.extend_from_slice(keyed);
-                    self.run_handler(spec, &part_args, &mut parts);
+                    self.run_handler(spec, &part_args, &mut parts, None);
                     if parts.is_too_large() {
                         // The caller discards it, so it is neither finished nor copied.
                         return *out = parts;
@@ -890,8 +858,14 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs a command's handler. Unlike outside a transaction, what it lacks is locked or loaded
-    /// here, because the locks cannot be released.
-    fn run_handler(&mut self, spec: &Spec, args: &[&[u8]], out: &mut Reply) {
+    /// here, because the locks cannot be released. A `dry_run` only adds up what it would log.
+    fn run_handler(
+        &mut self,
+        spec: &Spec,
+        args: &[&[u8]],
+        out: &mut Reply,
+        dry_run: Option<&mut usize>,
+    ) {
         if self.write.reject_without_home(spec, out) {
             return;
         }
@@ -922,7 +896,11 @@ impl TxnExecutor<'_, '_> {
                 }
             }
             if cold.is_empty() {
-                if !self.txn.has_space_for(written_size(spec, &call.mutations)) {
+                let size = written_size(spec, &call.mutations);
+                if let Some(total) = dry_run {
+                    return *total += size;
+                }
+                if !self.txn.has_space_for(size) {
                     return replace_reply(out, mark, ApplyError::NoSpace);
                 }
                 match records_misses {
@@ -936,6 +914,12 @@ impl TxnExecutor<'_, '_> {
             if !std::mem::replace(&mut has_loaded, true) {
                 self.loaded
                     .spill_above(self.txn, self.executor.engine.script_memory_limit(SIZE_MAX));
+                if self.is_in_script
+                    && spec.flags.has(Flag::Write)
+                    && self.loaded.changed_size() > changed_cold_size_max(&self.executor.engine)
+                {
+                    return out.error(TOO_LARGE_ERROR);
+                }
             }
             self.may_be_long = true;
             let load = |key: &Vec<u8>| {
@@ -963,37 +947,6 @@ impl TxnExecutor<'_, '_> {
             if let Err(error) = self.write.apply(&mut keys, mutation, previous_key.replace(key)) {
                 return replace_reply(out, mark, error);
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use kvorum_resp::reply::Protocol;
-
-    #[test]
-    fn txn_is_read_only_unless_it_writes_publishes_or_is_a_shards_part() {
-        for (spec, step, is_read_only) in [
-            (&txn::specs::EXEC, "2 get a", true),
-            (&txn::specs::EXEC, "2 del a", false),
-            (&txn::specs::EXEC, "3 publish a b", false),
-            (&txn::specs::PART, "2 get a", false),
-            (&txn::specs::PART_HELD, "2 get a", false),
-        ] {
-            let words = format!("{} 1 a 0 {step}", spec.name);
-            let request = Request {
-                spec,
-                args: &Vec::from_iter(words.split(' ').map(str::as_bytes)),
-                database: Default::default(),
-                slot: None,
-                protocol: Protocol::Resp2,
-                quorum_override: Default::default(),
-                readonly: false,
-                touches: true,
-                session_tag: None,
-            };
-            assert_eq!(is_read_only_txn(&request), is_read_only, "{words}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Estimates whether the disk can take a transaction, which cannot be rolled back once it has begun.
+//! Estimates whether there is room for a transaction, which cannot be rolled back once it has begun.
 //! Admission sees only the request's size, but RENAME, EXPIRE and related commands log stored values
 //! again.
 //!
@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 
 use crate::common::LocatedKey;
-use crate::engine::WriteError;
+use crate::engine::{Engine, WriteError};
 use crate::request::invoke::Invocation;
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::time::UnixMs;
+use kvorum_command::key::sort::has_key_patterns;
 use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::spec::flags::{Access, AclCategory, Flag};
 use kvorum_command::spec::{ExecKind, Spec};
@@ -30,24 +31,44 @@ const TRACKED_SIZE_MIN: usize = 1 << 10;
 /// A command's spec and arguments.
 pub(super) type EstimatedCommand<'a> = (&'static Spec, &'a [&'a [u8]]);
 
-/// Checks the commands of a MULTI against `maxdisk` and the free space.
+const COLD_VALUES_ERROR: &str =
+    "OOM the transaction would hold too many values in memory that are on disk: split it.";
+
+/// The bytes of cold values that one transaction may change. They stay in memory until it ends.
+pub(super) fn changed_cold_size_max(engine: &Engine) -> usize {
+    engine.script_memory_limit(usize::MAX).max(SIZE_MAX)
+}
+
+/// Checks the commands of a MULTI against `maxmemory`, `maxdisk` and the free space. Those that
+/// [store by pattern](stores_by_pattern) log `gathered_size` bytes.
 ///
 /// # Errors
 /// They do not fit; the text of the error reply.
 pub(super) fn check_multi_size<'a>(
+    engine: &Engine,
     txn: &mut TxnGuard<'_>,
     commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
-    maxdisk: u64,
+    gathered_size: usize,
     now: UnixMs,
 ) -> Result<(), String> {
-    if txn.has_cold() && !txn.has_space_for(edited_cold_size(txn, &mut commands.clone())) {
-        return Err(no_space_error());
+    if txn.has_cold() {
+        let sizes = edited_cold_sizes(txn, &mut commands.clone());
+        let size: usize = sizes.iter().sum();
+        // One value may be as large as outside a transaction.
+        if size - sizes.iter().max().unwrap_or(&0) > changed_cold_size_max(engine) {
+            return Err(format!("{EXEC_ABORT_PREFIX}{COLD_VALUES_ERROR}"));
+        }
+        if !txn.has_space_for(size) {
+            return Err(no_space_error());
+        }
     }
     if !commands.clone().any(|(spec, _)| spec.rewrites_values()) {
         return Ok(());
     }
+    let maxdisk = engine.data_limits().disk;
     let mut check = |dry_run_at| {
-        let size = SizeEstimate::new(txn).total(&mut commands.clone(), dry_run_at);
+        let named = &mut commands.clone().filter(|&command| !stores_by_pattern(command));
+        let size = SizeEstimate::new(txn).total(named, dry_run_at) + gathered_size;
         // Any request may pass that limit, but not by more than the limit itself.
         if maxdisk > 0 && disk_claim(size as u64, 0) > maxdisk {
             return Err(format!("{EXEC_ABORT_PREFIX}{}", WriteError::DiskLimit));
@@ -57,11 +78,18 @@ pub(super) fn check_multi_size<'a>(
     check(None).or_else(|_| check(Some(now)))
 }
 
+/// Whether a command is a SORT with STORE and a pattern.
+pub(super) fn stores_by_pattern((spec, args): EstimatedCommand<'_>) -> bool {
+    spec.builds_value()
+        && has_key_patterns(spec, args)
+        && spec.key_positions(args).into_iter().flatten().count() > 1
+}
+
 /// The cold values that these commands edit. Each stays in memory until it is logged again.
-fn edited_cold_size(
+fn edited_cold_sizes(
     txn: &TxnGuard<'_>,
     commands: &mut dyn Iterator<Item = EstimatedCommand<'_>>,
-) -> usize {
+) -> Vec<usize> {
     let mut sizes = BTreeMap::new();
     // SET may return the old value, but does not keep it.
     for (spec, args) in
@@ -72,7 +100,7 @@ fn edited_cold_size(
             sizes.extend(keys.filter_map(|key| Some((key, txn.read(key)?.cold_size(key)?))));
         }
     }
-    sizes.values().sum()
+    sizes.into_values().collect()
 }
 
 /// About how many bytes the commands of a MULTI log.
@@ -137,7 +165,13 @@ impl<'t, 'u, 'a> SizeEstimate<'t, 'u, 'a> {
         dry_run_at: Option<UnixMs>,
     ) -> usize {
         let mut total = 0;
-        for command in commands.filter(|(spec, _)| spec.flags.has(Flag::Write)) {
+        for command @ (spec, _) in commands {
+            if matches!(spec.run, ExecKind::Atomic(_)) {
+                self.expect_copies(command);
+                continue;
+            } else if !spec.flags.has(Flag::Write) {
+                continue;
+            }
             let exact = dry_run_at.and_then(|now| self.dry_run(command, now));
             total += exact.unwrap_or_else(|| self.upper_bound(command));
             if total > SIZE_MAX {
@@ -145,6 +179,15 @@ impl<'t, 'u, 'a> SizeEstimate<'t, 'u, 'a> {
             }
         }
         total.min(PEER_FRAME_SIZE_MAX)
+    }
+
+    /// Expects a script to give each of its missing keys the largest of its other values.
+    fn expect_copies(&mut self, script: EstimatedCommand<'a>) {
+        let sizes = || keys_of(script).map(|(key, _)| (key, self.size_of(key)));
+        let largest = sizes().map(|(_, size)| size).max_by_key(|size| size.whole);
+        let Some(largest) = largest.filter(|size| size.whole >= TRACKED_SIZE_MIN) else { return };
+        let missing = Vec::from_iter(sizes().filter(|(_, size)| size.whole == 0));
+        self.changed.extend(missing.into_iter().map(|(key, _)| (key, largest)));
     }
 
     fn size_of(&self, key: &[u8]) -> LoggedSize {
