@@ -32,8 +32,9 @@ impl Engine {
         }
     }
 
-    /// The same for one key, which need not wait for a failed write of others.
-    pub(crate) fn require_key_commit(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8]) {
+    /// The same for a read of `key`, or else of any keys. It need not wait for a failed write that
+    /// changes none of them.
+    pub(crate) fn require_key_commit(&self, batch: &mut Batch, vnode: VnodeId, key: Option<&[u8]>) {
         match self.log.as_ref().filter(|log| log.has_fault() && batch.holding.is_none()) {
             Some(log) => log.extend_commit_to_key(vnode, key, &mut batch.commit),
             None => self.require_commit(batch, vnode),
@@ -68,7 +69,7 @@ impl Engine {
             return false;
         };
         for key in spec.key_positions(args).into_iter().flatten().map(|index| args[index]) {
-            log.extend_commit_to_key(self.store.vnode_of(key), key, commit);
+            log.extend_commit_to_key(self.store.vnode_of(key), Some(key), commit);
         }
         true
     }

@@ -72,7 +72,7 @@ impl IncomingCheck<'_> {
             },
         };
         // After the read: what it saw must be in the WAL before the reply is sent.
-        engine.require_key_commit(batch, vnode, key);
+        engine.require_key_commit(batch, vnode, Some(key));
         batch.to(peer).send(&Message::CheckReply { id, verdict });
     }
 

@@ -189,6 +189,7 @@ impl Router {
             out.bytes.truncate(mark);
             return self.run_vnode_part(batch, request, kind, vnodes, out, reply_to);
         }
+        vnodes.iter().for_each(|&vnode| self.engine.require_key_commit(batch, vnode, None));
         DONE
     }
 

@@ -341,6 +341,8 @@ fn transaction_that_overruns_the_disk_stays_whole_and_reads_continue() {
         }
         // What is not in the WAL must not be seen.
         assert_never_wrong(cluster, 1, "EXISTS k:1 k:60", &Value::Integer(0));
+        assert_never_wrong(cluster, 1, "KEYS k:60", &Value::Array(Vec::new()));
+        assert_never_wrong(cluster, 1, "DBSIZE", &Value::Integer(FILLERS as i64 + 1));
         (1..=nodes).for_each(|node| cluster.set_disk_full(node, false));
         run(cluster, 1, "SET k:other0 new");
         settle();

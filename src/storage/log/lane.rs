@@ -602,8 +602,8 @@ impl Lane {
         Ok(frames)
     }
 
-    /// Whether a write has failed, and no frame that waits for it changes `key`.
-    pub(super) fn is_key_unaffected(&self, vnode: VnodeId, key: &[u8]) -> bool {
+    /// Whether a write has failed, and no frame that waits for it changes `key`, or else any key.
+    pub(super) fn is_key_unaffected(&self, vnode: VnodeId, key: Option<&[u8]>) -> bool {
         let mut writer = self.writer.lock();
         let LaneWriter { runs, failed: Some(_), unwritten, prewritten_key, .. } = &mut *writer
         else {
@@ -619,7 +619,8 @@ impl Lane {
                 }
             }
         }
-        !unwritten.contains(vnode, key) && prewritten_key.as_deref() != Some(key)
+        let is_prewritten = |it: &[u8]| key.is_none_or(|key| key == it);
+        !unwritten.contains(vnode, key) && !prewritten_key.as_deref().is_some_and(is_prewritten)
     }
 
     fn fail_write(

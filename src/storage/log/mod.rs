@@ -298,9 +298,15 @@ impl Log {
         commit.raise(self.lane(vnode), self.appended[vnode.index()].load(Ordering::Acquire));
     }
 
-    /// The same for a caller that has only read `key`. It does not wait for a failed write of other
-    /// keys. That takes a lock, so it is for a log that [has a fault](Log::has_fault).
-    pub fn extend_commit_to_key(&self, vnode: VnodeId, key: &[u8], commit: &mut CommitPoint) {
+    /// The same for a caller that has only read `key`, or else any keys. It does not wait for a
+    /// failed write that changes none of them. That takes a lock, so it is for a log that
+    /// [has a fault](Log::has_fault).
+    pub fn extend_commit_to_key(
+        &self,
+        vnode: VnodeId,
+        key: Option<&[u8]>,
+        commit: &mut CommitPoint,
+    ) {
         let (lane, appended) = (self.lane_of(vnode), &self.appended[vnode.index()]);
         let limit = if lane.is_key_unaffected(vnode, key) { lane.written() } else { u64::MAX };
         commit.raise(self.lane(vnode), appended.load(Ordering::Acquire).min(limit));

@@ -64,7 +64,9 @@ impl UnwrittenKeys {
         self.end = pack_position(run.segment, run.end());
     }
 
-    pub(super) fn contains(&self, vnode: VnodeId, key: &[u8]) -> bool {
-        self.flushed.contains(&vnode) || self.keys.contains(key)
+    /// Whether they change `key`, or else any key.
+    pub(super) fn contains(&self, vnode: VnodeId, key: Option<&[u8]>) -> bool {
+        self.flushed.contains(&vnode)
+            || key.map_or(!self.keys.is_empty(), |it| self.keys.contains(it))
     }
 }

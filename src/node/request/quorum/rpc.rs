@@ -105,7 +105,7 @@ impl QuorumCoordinator {
         let work = &operation.work;
         let (vnode, key) = (work.vnode_of(rpc.key_index), work.key(rpc.key_index));
         // Earlier writes, and the WAL commit that they wait for, must go first.
-        self.engine.require_key_commit(batch, vnode, key);
+        self.engine.require_key_commit(batch, vnode, Some(key));
         let digest = operation.machine.digest(rpc.key_index);
         let flags = flags | self.cluster.check_flags(vnode);
         batch.to(peer).send(&Message::Check { id, vnode, flags, digest, key });

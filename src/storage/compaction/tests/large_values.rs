@@ -185,7 +185,7 @@ fn unwritten_copy_leaves_its_key_readable_and_an_unwritten_change_does_not() {
         assert!(rig.log.sync().is_err(), "the copy waits");
         let is_readable = || {
             let mut commit = CommitPoint::default();
-            rig.log.extend_commit_to_key(vnode, key, &mut commit);
+            rig.log.extend_commit_to_key(vnode, Some(key), &mut commit);
             rig.log.write_out(&commit).is_ok()
         };
         assert!(is_readable(), "{members} members");
