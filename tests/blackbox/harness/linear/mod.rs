@@ -319,6 +319,13 @@ impl Run {
             let first = files.filter(|path| path.starts_with(&dir) && is_segment(path)).min();
             let oldest = first.and_then(|path| path.file_stem()?.to_str()?.parse().ok());
             self.has_compacted |= oldest.is_some_and(|number: u64| number > 1);
+            // A slow cluster's log may stay below the size at which compaction begins.
+            if self.setup.has_blobs
+                && !self.has_compacted
+                && self.history.now() > COVERAGE_WITHIN / 2
+            {
+                _ = self.nodes.request(id, "BGREWRITEAOF");
+            }
         }
     }
 
