@@ -29,6 +29,10 @@ const BLOBS: usize = 96;
 /// How much earlier than by the clients' clock a lock may expire.
 const TTL_SLACK: Duration = Duration::from_millis(50);
 
+/// If no lock has been released by then, locks get the longer TTL and are released at once.
+const RELEASE_WITHIN: Duration = Duration::from_secs(60);
+const SLOW_LOCK_TTL: Duration = Duration::from_secs(10);
+
 /// What a client does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
@@ -124,6 +128,12 @@ impl<'a> Worker<'a> {
                 return requests::take(self.history.key_set(Queue, 0), Some(0.5), self.rng.bool());
             }
         };
+        // In a slow cluster, every lock would expire before its client gets to release it.
+        let is_release_overdue = self.history.now() > RELEASE_WITHIN
+            && self.history.entries().successes.get("lock released").is_none_or(|&it| it == 0);
+        if let Some((set, token)) = self.lock.take_if(|_| is_release_overdue) {
+            return requests::release(set, token);
+        }
         let workload = workloads[self.rng.usize(..workloads.len())];
         let (set, unique) = (self.key_set(workload), self.history.unique());
         let key = self.rng.usize(..workload.keys());
@@ -154,6 +164,7 @@ impl<'a> Worker<'a> {
                 Some((set, token)) => requests::release(set, token),
                 None => {
                     let ttl = Duration::from_millis([100, 300, 1_500][self.rng.usize(..3)]);
+                    let ttl = if is_release_overdue { SLOW_LOCK_TTL } else { ttl };
                     let is_reliable = !self.rules.may_shorten_ttls;
                     let guaranteed = if is_reliable { ttl - TTL_SLACK } else { Duration::ZERO };
                     requests::acquire(set, unique, ttl, guaranteed)
