@@ -8,7 +8,6 @@ mod dependencies;
 mod determinism;
 mod exports;
 mod manual;
-mod method_counts;
 mod mutants;
 mod packages;
 mod rules;

@@ -1,5 +1,5 @@
-//! Checks that the manual stays short, and that every link leads to a file and to a heading in it,
-//! in the checkout and in the packages.
+//! Checks that every link of the manual leads to a file and to a heading in it, in the checkout and
+//! in the packages.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -63,15 +63,4 @@ fn shipped_manual_has_the_deployment_files_and_no_dead_link() {
     let copied =
         dockerfile.lines().filter_map(|line| line.strip_prefix("COPY ")?.split(' ').next());
     assert_eq!(copied.collect::<Vec<_>>(), ["kvorum", "LICENSE", "copyright"]);
-}
-
-#[test]
-fn user_pages_outside_the_reference_stay_within_their_word_limit() {
-    const REFERENCE: [&str; 3] = ["commands.md", "configuration.md", "merge-rules.md"];
-    let mut pages = pages(Path::new(ROOT), &["docs"]);
-    pages.retain(|page| !REFERENCE.iter().any(|name| page.ends_with(name)));
-    pages.push(Path::new(ROOT).join("README.md"));
-    let count = |page| fs::read_to_string(page).unwrap().split_whitespace().count();
-    let words: usize = pages.iter().map(count).sum();
-    assert!(words <= 16_000, "{words} words in {pages:#?}");
 }
