@@ -10,6 +10,8 @@
 #   scripts/faults.sh degraded [SECONDS] all three levels at their memory and disk limits, with large
 #                                        collections, slow links, an absent member or a full disk
 #   scripts/faults.sh lost-disks SECONDS any number of empty disks and older copies, in any order
+#   scripts/faults.sh one-node SECONDS   every kind of fault of one node: its links, process, clock,
+#                                        files, disk, settings, operator and version
 #   scripts/faults.sh regions SECONDS    all three levels in regions that are 60 ms apart
 #   scripts/faults.sh home SECONDS       the home moves or returns behind a lagging link
 #   scripts/faults.sh shards SECONDS     level linear in the layout spread: a bank over all groups,
@@ -19,14 +21,15 @@
 #
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
-#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4, or 2 of the last five kinds)
+#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4, or 2 of the heavier kinds)
 #   FAULT_THREADS=4               the threads of every node (default: 1 to 8, by seed and node)
 #   FAULT_SKIP=clock,power        no faults whose name contains one of these: partition, kill,
 #                                 pause, restart, disk, join, replacement, power, clock, transfer,
 #                                 away
 #   FAULT_RESUME_SECONDS=10       how soon a degraded cluster must take writes again (default: 5)
 #   FAULT_UPGRADE_FROM=BINARY     start on that build, and upgrade node by node under load first,
-#                                 then require encrypted links
+#                                 then require encrypted links; with one-node, add the faults
+#                                 that need that build
 #   KVORUM_BIN=BINARY             test that build instead of this tree's
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -40,6 +43,9 @@ if [[ ${1-} == linear ]]; then
   shift
 elif [[ ${1-} == lost-disks ]]; then
   test=faults::lost_disks::surviving_copy_is_never_erased
+  shift
+elif [[ ${1-} == one-node ]]; then
+  test=faults::one_node::fault_of_one_node_stays_on_it
   shift
 elif [[ ${1-} == degraded ]]; then
   test=faults::degraded::healthy_majority_keeps_serving_within_its_limits

@@ -24,6 +24,7 @@ mod healing;
 mod linear;
 mod log;
 mod lost_disks;
+mod one_node;
 pub(crate) mod platform;
 mod pubsub;
 mod regions;

@@ -148,6 +148,10 @@ impl Testbed {
         network::set_wan(WAN_ROUND_TRIP, rate);
     }
 
+    pub(crate) fn set_rate(&self, id: usize, rate: Option<u64>) {
+        network::set_rate(id, rate.unwrap_or(0));
+    }
+
     pub(crate) fn set_region(&self, id: usize, region: usize) {
         network::set_region(id, region);
         network::set_wan(WAN_ROUND_TRIP, None);
@@ -205,6 +209,10 @@ impl Testbed {
 
     pub(crate) fn set_disk_delay(&self, id: usize, delay: DiskDelay) {
         self.hosts[&id].disk.set_delay(delay.calls, delay.ms);
+    }
+
+    pub(crate) fn set_reads_failing(&self, id: usize, are_failing: bool) {
+        self.hosts[&id].disk.fail_reads(are_failing);
     }
 
     pub(crate) fn set_lookup_time(&self, time: Duration) {

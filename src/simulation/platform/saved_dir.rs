@@ -1,5 +1,8 @@
-//! Copies and exchanges the data directories of nodes that are down or paused.
+//! Copies, exchanges and damages the data directories of nodes that are down or paused.
 
+use std::path::Path;
+
+use kvorum_storage::log::disk::{Disk, FileMode};
 use kvorum_storage::log::tests::sim_disk::SimDisk;
 
 use super::Testbed;
@@ -27,6 +30,25 @@ impl Testbed {
     pub(crate) fn put_dir(&self, id: usize, saved: SavedDir) {
         self.disk(id).replace_by(&saved.disk);
         self.machine(id).dir_stamp.set(saved.stamp);
+    }
+
+    pub(crate) fn relabel_dir(&self, id: usize) {
+        self.machine(id).dir_stamp.set(fastrand::u64(..));
+    }
+
+    pub(crate) fn read_file(&self, id: usize, path: &Path) -> Option<Vec<u8>> {
+        self.disk(id).bytes(path)
+    }
+
+    pub(crate) fn write_file(&self, id: usize, path: &Path, bytes: &[u8]) {
+        let disk = self.disk(id);
+        disk.create_dir(path.parent().expect("a directory")).expect("a directory");
+        disk.open_or_create(path, FileMode::Normal).expect("a file");
+        disk.set_bytes(path, bytes);
+    }
+
+    pub(crate) fn remove_file(&self, id: usize, path: &Path) {
+        self.disk(id).remove(path).expect("a file");
     }
 
     pub(crate) fn read_files(&self, id: usize) -> Vec<Vec<u8>> {

@@ -4,6 +4,7 @@
 mod degraded;
 mod linear;
 mod lost_disks;
+mod one_node;
 mod regions;
 mod shards;
 mod stalls;
@@ -42,6 +43,15 @@ fn run_setups<S: Copy + fmt::Display + Sync>(
     all: impl Iterator<Item = S>,
     run: impl Fn(S, u64, &Totals) -> Result<(), String> + Sync,
 ) {
+    run_some_setups(all, usize::MAX, run);
+}
+
+/// The same, but only the first `required` set-ups run whatever the time.
+fn run_some_setups<S: Copy + fmt::Display + Sync>(
+    all: impl Iterator<Item = S>,
+    required: usize,
+    run: impl Fn(S, u64, &Totals) -> Result<(), String> + Sync,
+) {
     let filter = env::var("FAULT_SETUP").unwrap_or_default();
     let setups: Vec<S> = all.filter(|setup| setup.to_string().contains(&filter)).collect();
     assert!(!setups.is_empty(), "FAULT_SETUP={filter} selects no set-up");
@@ -52,9 +62,9 @@ fn run_setups<S: Copy + fmt::Display + Sync>(
     let (totals, failures) = (Totals::default(), Mutex::new(Vec::new()));
     let worker = || {
         loop {
-            // Every set-up runs once, and then again with further seeds until the time is over.
+            // The set-ups take turns, with further seeds, until the time is over.
             let nth = next.fetch_add(1, Ordering::SeqCst);
-            if nth >= setups.len() as u64 && start.elapsed().as_secs() >= seconds {
+            if nth >= setups.len().min(required) as u64 && start.elapsed().as_secs() >= seconds {
                 return;
             }
             let (setup, seed) = (setups[nth as usize % setups.len()], first_seed + nth);

@@ -18,7 +18,8 @@
 //! `eventual` and `quorum`, and [`linear`] holds that level to its stronger promise. [`degraded`]
 //! runs all levels at their limits and without a member, and checks that they keep serving.
 //! [`regions`] runs them in regions that are far apart, and [`shards`] level `linear` in many
-//! groups. [`stalls`] adds disks that hang, and a slow name server.
+//! groups. [`stalls`] adds disks that hang, and a slow name server. [`one_node`] gives a single
+//! node every kind of fault, also of its clock, files and settings.
 
 mod bulk_load;
 mod check;
@@ -33,6 +34,7 @@ pub(crate) mod linear;
 mod liveness;
 pub(crate) mod lost_disks;
 pub(crate) mod nodes;
+pub(crate) mod one_node;
 pub(crate) mod regions;
 pub(crate) mod schedule;
 pub(crate) mod shards;

@@ -39,6 +39,8 @@ struct Node {
     region: Option<usize>,
     /// The build that it runs, if not the one under test.
     old_program: Option<PathBuf>,
+    /// Flags that replace those of the same name that all nodes have.
+    own_flags: String,
 }
 
 /// How the nodes of a cluster are started.
@@ -58,6 +60,8 @@ pub(crate) struct Launch {
     pub(crate) uses_machines: bool,
     /// Whether the nodes know each other by name.
     pub(crate) uses_names: bool,
+    /// Whether `flags` set a memory limit, which alone is to move keys to disk.
+    pub(crate) has_memory_limit: bool,
     /// If there are any, each node also gets a disk of its own.
     pub(crate) conditions: Option<Conditions>,
 }
@@ -65,7 +69,8 @@ pub(crate) struct Launch {
 impl Launch {
     /// Whether all keys move to disk at once. Under limits, the memory decides that.
     pub(crate) fn moves_keys_out(&self) -> bool {
-        self.conditions.is_none() && Rng::with_seed(!self.threads_seed).u8(..3) == 0
+        let has_limits = self.conditions.is_some() || self.has_memory_limit;
+        !has_limits && Rng::with_seed(!self.threads_seed).u8(..3) == 0
     }
 
     /// The number of threads of a node. In the layout `spread` it also decides the number of lanes,
@@ -126,7 +131,8 @@ impl Nodes {
     pub(crate) fn reserve(&mut self) -> usize {
         self.last_id += 1;
         let at = self.testbed.add_host(self.last_id);
-        self.nodes.insert(self.last_id, Node { at, region: None, old_program: None });
+        let node = Node { at, region: None, old_program: None, own_flags: String::new() };
+        self.nodes.insert(self.last_id, node);
         let smallest =
             (0..self.launch.regions).min_by_key(|&region| self.ids_in(Some(region)).len());
         self.set_region(self.last_id, smallest);
@@ -250,11 +256,17 @@ impl Nodes {
         self.testbed.log(event);
     }
 
+    /// Gives one node other settings from its next start on. Each flag has a value.
+    pub(crate) fn set_own_flags(&mut self, id: usize, flags: &str) {
+        self.log(&format!("n{id} gets the flags \"{flags}\""));
+        flags.clone_into(&mut self.node(id).own_flags);
+    }
+
     /// Starts a node without waiting for it. Nodes other than the initial members join.
     pub(crate) fn launch(&mut self, id: usize) -> Result<(), String> {
         let threads = self.launch.threads_of(id);
         self.log(&format!("start n{id} with {threads} threads"));
-        let Node { at, region, old_program } = &self.nodes[&id];
+        let Node { at, region, old_program, own_flags } = &self.nodes[&id];
         let region = region.map_or(String::new(), |region| format!("--region r{region}"));
         let others = self.nodes.iter().filter(|(other, _)| **other != id);
         let others: Vec<String> = others.map(|(_, node)| self.endpoint(node.at.clients)).collect();
@@ -268,7 +280,7 @@ impl Nodes {
              --threads {threads} --secret {SECRET} {membership} {region} {}",
             self.launch.flags
         );
-        self.testbed.start(id, &flags, old_program.as_deref())
+        self.testbed.start(id, &override_flags(&flags, own_flags), old_program.as_deref())
     }
 
     pub(crate) fn signal(&mut self, id: usize, signal: Signal) {
@@ -435,4 +447,12 @@ impl Nodes {
         texts.iter().for_each(|(name, text)| std::fs::write(dir.join(name), text).expect("a file"));
         dir
     }
+}
+
+/// `common` and `own`, without the flags of `common` that `own` has too.
+fn override_flags(common: &str, own: &str) -> String {
+    let is_own =
+        |flag: &str| own.contains(&format!("--{} ", flag.split(' ').next().unwrap_or(flag)));
+    let kept = Vec::from_iter(common.split("--").filter(|flag| !is_own(flag)));
+    format!("{} {own}", kept.join("--"))
 }

@@ -136,6 +136,12 @@ impl Testbed {
         self.network.set_wan_rate(rate);
     }
 
+    /// Limits each connection between a host and the others to `rate` bytes per second, or lifts
+    /// that.
+    pub(crate) fn set_rate(&self, id: usize, rate: Option<u64>) {
+        self.network.set_rate(id, rate);
+    }
+
     /// Puts a host into a region, far from the hosts of other regions.
     pub(crate) fn set_region(&self, id: usize, region: usize) {
         self.network.set_region(id, region);
@@ -189,6 +195,11 @@ impl Testbed {
 
     pub(crate) fn set_disk_delay(&mut self, id: usize, delay: DiskDelay) {
         self.machine(id).set_disk_delay(delay);
+    }
+
+    /// Makes reads of parts of files fail with an I/O error, or ends that.
+    pub(crate) fn set_reads_failing(&mut self, id: usize, are_failing: bool) {
+        self.machine(id).set_reads_failing(are_failing);
     }
 
     /// Sets how long each lookup of a name takes, on the present hosts.

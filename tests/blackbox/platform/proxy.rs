@@ -38,6 +38,8 @@ struct State {
     regions: BTreeMap<usize, usize>,
     /// The bytes per second of each connection between regions.
     wan_rate: Option<u64>,
+    /// The same for the connections of single nodes.
+    rates: BTreeMap<usize, Option<u64>>,
     connections: BTreeMap<u64, (Edge, [Arc<TcpStream>; 2])>,
     next_id: u64,
 }
@@ -52,7 +54,8 @@ impl State {
     }
 
     fn transfer_time(&self, (from, to): Edge, size: usize) -> Duration {
-        let rate = self.wan_rate.filter(|_| self.regions.get(&from) != self.regions.get(&to));
+        let wan_rate = self.wan_rate.filter(|_| self.regions.get(&from) != self.regions.get(&to));
+        let rate = [from, to].iter().filter_map(|id| *self.rates.get(id)?).chain(wan_rate).min();
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(size as f64 / rate as f64))
     }
 
@@ -86,6 +89,10 @@ impl Network {
 
     pub(super) fn set_wan_rate(&self, rate: Option<u64>) {
         self.state().wan_rate = rate;
+    }
+
+    pub(super) fn set_rate(&self, node: usize, rate: Option<u64>) {
+        self.state().rates.insert(node, rate);
     }
 
     pub(super) fn set_region(&self, node: usize, region: usize) {

@@ -1,7 +1,8 @@
-//! Copies and exchanges the data directories of nodes that are down or paused.
+//! Copies, exchanges and damages the data directories of nodes that are down or paused.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::Command;
 
 use tempfile::TempDir;
@@ -44,6 +45,30 @@ impl Testbed {
     /// Gives a directory to a node that has none.
     pub(crate) fn put_dir(&self, id: usize, saved: SavedDir) {
         fs::rename(saved.0.path().join("data"), self.data_dir(id)).expect("a saved directory");
+    }
+
+    /// Sets the permissions of a node's files again, as a container runtime does. That changes only
+    /// their inodes' times.
+    pub(crate) fn relabel_dir(&self, id: usize) {
+        for path in self.files(id) {
+            let permissions = fs::metadata(&path).expect("a file").permissions();
+            fs::set_permissions(path, permissions).expect("a file of this user");
+        }
+    }
+
+    /// The contents of one of a node's [files](Testbed::files), unless it is gone.
+    pub(crate) fn read_file(&self, _: usize, path: &Path) -> Option<Vec<u8>> {
+        fs::read(path).ok()
+    }
+
+    /// Creates or overwrites a file below a node's data directory.
+    pub(crate) fn write_file(&self, _: usize, path: &Path, bytes: &[u8]) {
+        fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
+        fs::write(path, bytes).expect("a writable file");
+    }
+
+    pub(crate) fn remove_file(&self, _: usize, path: &Path) {
+        fs::remove_file(path).expect("a file");
     }
 
     /// The contents of a node's files.

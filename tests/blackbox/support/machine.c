@@ -26,6 +26,7 @@ struct control {
     int64_t delayed_calls;
     int64_t call_delay_ms;
     int64_t lookup_ms;
+    int64_t reads_fail;
 };
 
 // The bits of `delayed_calls`.
@@ -102,6 +103,10 @@ ssize_t pwrite64(int fd, const void *bytes, size_t size, off64_t offset) {
 
 ssize_t pread64(int fd, void *bytes, size_t size, off64_t offset) {
     hold(READS);
+    if (control != NULL && control->reads_fail) {
+        errno = EIO;
+        return -1;
+    }
     return syscall(SYS_pread64, fd, bytes, size, offset);
 }
 

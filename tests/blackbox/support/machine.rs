@@ -30,6 +30,7 @@ const STARTS: u64 = 16;
 const MONOTONIC_LAG: u64 = 24;
 const DISK_DELAY: u64 = 32;
 const LOOKUP_TIME: u64 = 48;
+const READS_FAIL: u64 = 56;
 
 const SYNCED_DIRECTORY: &str = "synced-directory";
 
@@ -58,7 +59,7 @@ impl Machine {
     pub(crate) fn new(library: &Path, dir: PathBuf) -> Machine {
         fs::create_dir(&dir).expect("a directory");
         let control = File::create_new(dir.join("control")).expect("a file");
-        control.set_len(LOOKUP_TIME + 8).expect("a file");
+        control.set_len(READS_FAIL + 8).expect("a file");
         let mut machine = Machine { library: library.to_owned(), dir, control, boots: 0 };
         machine.boot("");
         machine
@@ -111,6 +112,12 @@ impl Machine {
     pub(crate) fn set_disk_delay(&self, DiskDelay { calls, ms }: DiskDelay) {
         let fields = [calls.into(), ms.into()].map(i64::to_ne_bytes).concat();
         self.control.write_all_at(&fields, DISK_DELAY).expect("the control file");
+    }
+
+    /// Makes pread(2) fail with an I/O error, or ends that.
+    pub(crate) fn set_reads_failing(&self, are_failing: bool) {
+        let field = i64::from(are_failing).to_ne_bytes();
+        self.control.write_all_at(&field, READS_FAIL).expect("the control file");
     }
 
     /// Sets how long each lookup of a name takes.
