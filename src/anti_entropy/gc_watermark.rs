@@ -23,6 +23,10 @@
 //! [`super::author_progress`] takes over. A node excludes the vnodes that it cannot confirm (it
 //! stores hints, or an exchange is pending), and the watermarks of the other vnodes still rise.
 //!
+//! A promise from a clock that was far ahead would keep a node's writes in the future, since its
+//! peers hand it back after each restart. So a new process withdraws it, as far as no member can
+//! have confirmed it. It confirms nothing while a member still counts on that promise.
+//!
 //! Invariant: a watermark never exceeds what each member, including this process, has confirmed.
 
 use std::collections::BTreeMap;
@@ -34,9 +38,18 @@ use kvorum_base::wire::{Cursor, WireError, WireWrite};
 /// How long a node waits for an unfinished round before it makes a new promise.
 const ROUND_TIMEOUT_MS: u64 = 30_000;
 
+/// A promise that is further ahead of a node's time stems from a wrong clock.
+const PROMISE_AHEAD_MS_MAX: u64 = 10_000;
+
+/// The latest promise that right clocks can have made by `now`.
+pub const fn promise_horizon(now: UnixMs) -> Hlc {
+    Hlc::at(UnixMs(now.0 + PROMISE_AHEAD_MS_MAX))
+}
+
 /// A node's watermark state, as sent to a peer.
 ///
-/// Layout: promised, confirmed, the receiver's promise and 0, each as u64 │ a bitmap of the excluded vnodes, up to the last one set.
+/// Layout: promised, confirmed, the receiver's promise and the highest confirmation, each as u64 │
+/// a bitmap of the excluded vnodes, up to the last one set.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WatermarkMessage {
     /// The sender issues no more writes up to this timestamp.
@@ -45,6 +58,8 @@ pub struct WatermarkMessage {
     pub confirmed: Hlc,
     /// The receiver's promise as the sender knows it. The receiver may have lost it in a restart.
     pub receiver_promised: Hlc,
+    /// The highest confirmation or watermark that the sender knows of; 0 up to release 0.3.0.
+    pub confirmed_max: Hlc,
     /// Vnodes that the confirmation does not cover.
     pub excluded: Vec<VnodeId>,
 }
@@ -52,7 +67,7 @@ pub struct WatermarkMessage {
 impl WatermarkMessage {
     /// Appends the encoded message.
     pub fn encode(&self, out: &mut impl WireWrite) {
-        let moments = [self.promised, self.confirmed, self.receiver_promised, Hlc::ZERO];
+        let moments = [self.promised, self.confirmed, self.receiver_promised, self.confirmed_max];
         moments.iter().for_each(|hlc| out.put_u64(hlc.0));
         let last = self.excluded.iter().map(|vnode| vnode.index() / 8 + 1).max().unwrap_or(0);
         let mut bits = vec![0; last];
@@ -67,14 +82,20 @@ impl WatermarkMessage {
     pub fn decode(bytes: &[u8]) -> Result<WatermarkMessage, WireError> {
         let mut at = Cursor::new(bytes);
         let (promised, confirmed) = (Hlc(at.u64()?), Hlc(at.u64()?));
-        let (receiver_promised, _) = (Hlc(at.u64()?), at.u64()?);
+        let (receiver_promised, confirmed_max) = (Hlc(at.u64()?), Hlc(at.u64()?));
         let bits = at.rest();
         if bits.len() > usize::from(u16::MAX) / 8 {
             return Err(WireError::Malformed("vnodes without a GC watermark"));
         }
         let is_set = |vnode: &usize| bits[vnode / 8] >> (vnode % 8) & 1 == 1;
         let except = (0..bits.len() * 8).filter(is_set).map(|vnode| VnodeId(vnode as u16));
-        Ok(WatermarkMessage { promised, confirmed, receiver_promised, excluded: except.collect() })
+        Ok(WatermarkMessage {
+            promised,
+            confirmed,
+            receiver_promised,
+            confirmed_max,
+            excluded: except.collect(),
+        })
     }
 }
 
@@ -83,11 +104,14 @@ impl WatermarkMessage {
 struct MemberWatermarks {
     promised: Hlc,
     confirmed: Vec<Hlc>,
+    /// This node's promise, as the member knows it.
+    counts_on: Hlc,
 }
 
 impl MemberWatermarks {
     fn zero(vnodes: u16) -> MemberWatermarks {
-        MemberWatermarks { promised: Hlc::ZERO, confirmed: vec![Hlc::ZERO; vnodes.into()] }
+        let confirmed = vec![Hlc::ZERO; vnodes.into()];
+        MemberWatermarks { promised: Hlc::ZERO, confirmed, counts_on: Hlc::ZERO }
     }
 
     fn confirmed_for(&self, vnode: VnodeId) -> Hlc {
@@ -101,6 +125,10 @@ struct LocalWatermarks {
     promised: Hlc,
     /// When the promise was made.
     promised_at: UnixMs,
+    /// What it keeps of the promises of earlier processes.
+    inherited: Hlc,
+    /// The highest confirmation or watermark of any member that it knows of.
+    confirmed_max: Hlc,
     confirmed: Hlc,
     excluded: Vec<VnodeId>,
 }
@@ -190,10 +218,52 @@ impl GcWatermarks {
         self.record_local();
     }
 
-    /// Whether all members have promised more than this node has confirmed.
+    /// Records a watermark in this node's store, which may be older than all processes.
+    pub fn record_stored(&mut self, watermark: Hlc) {
+        self.local.confirmed_max = self.local.confirmed_max.max(watermark);
+    }
+
+    /// Takes over the promises of this node's earlier processes. Beyond `horizon` they hold only as
+    /// far as they may be confirmed. Returns the timestamp that the caller must write above, if
+    /// that has risen.
+    pub fn inherit_promises(&mut self, horizon: Hlc) -> Option<Hlc> {
+        let kept = |state: &MemberWatermarks| match state.counts_on <= horizon {
+            true => state.counts_on,
+            false => state.counts_on.min(state.promised),
+        };
+        let kept = self.members.values().map(kept).fold(self.local.confirmed_max, Hlc::max);
+        (kept > self.writes_above()).then(|| {
+            self.local.inherited = kept;
+            kept
+        })
+    }
+
+    /// The timestamp up to which this process issues no writes.
+    fn writes_above(&self) -> Hlc {
+        self.local.promised.max(self.local.inherited)
+    }
+
+    /// Forgets a member's promise beyond `horizon` if its `message` does not repeat that. Returns
+    /// whether it did; the member then waits for a message.
+    pub fn accept_withdrawal(
+        &mut self,
+        from: NodeId,
+        message: &WatermarkMessage,
+        horizon: Hlc,
+    ) -> bool {
+        let is_withdrawn =
+            |state: &&mut MemberWatermarks| state.promised > horizon.max(message.promised);
+        let Some(state) = self.members.get_mut(&from).filter(is_withdrawn) else { return false };
+        state.promised = message.promised;
+        true
+    }
+
+    /// Whether all members have promised more than this node has confirmed, and none counts on a
+    /// promise that this node has withdrawn.
     pub fn can_confirm(&self) -> bool {
         let all = self.members.values().map(|state| state.promised).min().unwrap_or_default();
-        all > self.local.confirmed
+        let is_kept = |state: &MemberWatermarks| state.counts_on <= self.writes_above();
+        all > self.local.confirmed && self.members.values().all(is_kept)
     }
 
     /// Confirms the lowest promise for every vnode that `is_clean`, meaning that no replica is
@@ -233,6 +303,7 @@ impl GcWatermarks {
             promised: self.local.promised,
             confirmed: self.local.confirmed,
             receiver_promised: self.members.get(&to).map_or(Hlc::ZERO, |state| state.promised),
+            confirmed_max: self.local.confirmed_max,
             excluded: self.local.excluded.clone(),
         }
     }
@@ -241,6 +312,9 @@ impl GcWatermarks {
     pub fn on_message(&mut self, from: NodeId, message: &WatermarkMessage) {
         let Some(state) = self.members.get_mut(&from) else { return };
         state.promised = state.promised.max(message.promised);
+        state.counts_on = message.receiver_promised;
+        let known = message.confirmed.max(message.confirmed_max);
+        self.local.confirmed_max = self.local.confirmed_max.max(known);
         for (vnode, confirmed) in (0..).map(VnodeId).zip(&mut state.confirmed) {
             if message.confirmed > *confirmed && !message.excluded.contains(&vnode) {
                 *confirmed = message.confirmed;
@@ -413,6 +487,48 @@ mod tests {
         broadcast(&mut all, &[]);
         assert_eq!(all[2].watermark(V), Hlc::ZERO);
         assert_eq!(all[0].watermark(V), Hlc::ZERO, "its confirmation never arrived");
+    }
+
+    const FUTURE: UnixMs = UnixMs(7_200_000);
+
+    /// The first `wrong` nodes have promised [`FUTURE`], and the first has restarted.
+    fn restarted_after_jump(wrong: usize) -> Vec<GcWatermarks> {
+        let mut all = all();
+        all.iter_mut().for_each(|watermarks| promise(watermarks, true));
+        all[..wrong].iter_mut().for_each(|watermarks| watermarks.promise(Hlc::at(FUTURE), FUTURE));
+        broadcast(&mut all, &[]);
+        all[0] = GcWatermarks::new(NODES[0], NODES, 4, 100);
+        broadcast(&mut all, &[]);
+        all
+    }
+
+    #[test]
+    fn lone_promise_from_the_future_is_withdrawn_before_the_node_confirms() {
+        let (mut all, horizon) = (restarted_after_jump(1), promise_horizon(NOW));
+        assert_eq!(all[0].inherit_promises(horizon), Some(CANDIDATE));
+        promise(&mut all[0], true);
+        for peer in [1, 2] {
+            assert!(!all[0].can_confirm(), "a peer would not wait for its writes");
+            let message = all[0].message_for(NODES[peer]);
+            assert!(all[peer].accept_withdrawal(NODES[0], &message, horizon));
+            broadcast(&mut all, &[]);
+        }
+        assert!(all[0].can_confirm());
+    }
+
+    #[test]
+    fn promise_from_the_future_holds_if_it_may_be_confirmed() {
+        let (mut all, horizon) = (restarted_after_jump(3), promise_horizon(NOW));
+        assert_eq!(all[0].inherit_promises(horizon), Some(Hlc::at(FUTURE)));
+        assert_eq!(all[0].inherit_promises(horizon), None);
+    }
+
+    #[test]
+    fn watermark_on_one_disk_binds_all_after_a_restart_of_the_cluster() {
+        let mut all = all();
+        all[0].record_stored(Hlc::at(FUTURE));
+        broadcast(&mut all, &[]);
+        assert_eq!(all[2].inherit_promises(promise_horizon(NOW)), Some(Hlc::at(FUTURE)));
     }
 
     #[test]

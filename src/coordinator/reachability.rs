@@ -28,8 +28,8 @@ pub enum Reachability {
     /// Its link is down, but it has not been declared dead. It keeps its role as coordinator and
     /// cannot be sent requests.
     Reconnecting,
-    /// Reachable and quorum-eligible, but coordinates only if no other replica can: its clock is
-    /// skewed, or it yields for another reason.
+    /// Reachable and quorum-eligible, but coordinates only if no other replica can: it yields, as
+    /// releases up to 0.3.0 also do while their clock is skewed.
     LastResort,
 }
 
@@ -66,7 +66,7 @@ impl Reachability {
     }
 
     /// The reachability of this node. `is_current`: it has all the data that it should. `yields`:
-    /// other nodes should coordinate if possible, because its clock is skewed, its data is going
+    /// other nodes should coordinate if possible, because its data is going
     /// stale while its WAL is not writable, or they have not stepped down since it returned.
     pub const fn of_self(is_current: bool, yields: bool) -> Reachability {
         match (is_current, yields) {

@@ -31,6 +31,7 @@ use super::clock_skew::{self, ClockSkewDetector};
 use super::heartbeat::{
     GossipReport, HeartbeatVersion, Message, RUMOURS_MAX, Rumour, SUSPECTS_MAX, Suspect,
 };
+use super::majority_time::{MajorityTime, TimeSource};
 use super::phi::{self, PhiAccrualDetector};
 
 /// Gossip parameters, which should be the same on all nodes of a cluster.
@@ -79,8 +80,8 @@ impl Default for Options {
     }
 }
 
-/// Messages that arrive just after a pause were delayed by it. For this many milliseconds clocks
-/// are not compared, and any suspicion of this node is attributed to the pause.
+/// Messages that arrive just after a pause were delayed by it. For this many milliseconds any
+/// suspicion of this node is attributed to the pause.
 const AFTER_PAUSE_MS: u64 = 1_000;
 
 /// How long after its data link the heartbeats of a member in another region may begin. Their own
@@ -123,13 +124,13 @@ pub enum Effect {
         /// Its new state.
         state: MemberState,
     },
-    /// A clock's skew status has changed: a member's by its own report, or this node's.
+    /// The skew status of this node's wall clock has changed.
     ClockSkew {
-        /// The node.
-        node: NodeId,
-        /// Whether its clock is skewed.
+        /// Whether the clock is skewed.
         is_skewed: bool,
     },
+    /// This node's time has stepped, or has been confirmed for the first time.
+    TimeChanged(TimeSource),
     /// This node was paused for so long that others have declared it dead.
     ResumedAfterPause {
         /// The length of the pause.
@@ -266,6 +267,9 @@ pub struct Gossip {
     next_round: MonotonicMs,
     /// The time of the last call.
     last_call: MonotonicMs,
+    time: MajorityTime,
+    /// The last reading of the wall clock.
+    last_wall: (MonotonicMs, UnixMs),
     clock: ClockSkewDetector,
     /// Whether this node has said goodbye. Rounds continue until its links close, and must not
     /// revoke it.
@@ -300,6 +304,8 @@ impl Gossip {
             rotation_index: 0,
             next_round: MonotonicMs(now.0 + phase),
             last_call: now,
+            time: MajorityTime::default(),
+            last_wall: (now, UnixMs(0)),
             clock: ClockSkewDetector::new(options.clock),
             is_leaving: false,
             has_stepped_down: false,
@@ -325,7 +331,7 @@ impl Gossip {
             })
             .collect();
         for gone in before {
-            self.clock.forget(gone.node);
+            self.time.forget(gone.node);
         }
         self.rotation = (0..self.members.len()).collect();
         self.rng.shuffle(&mut self.rotation);
@@ -352,12 +358,14 @@ impl Gossip {
     ) {
         self.detect_pause(now, out);
         self.report = *report;
-        if let Some(is_skewed) = self.clock.on_tick(now) {
-            out.push(Effect::ClockSkew { node: self.me, is_skewed });
+        self.update_time(now, wall, out);
+        if let Some(is_skewed) = self.clock.on_tick(self.time.correction_ms(now, wall), now) {
+            out.push(Effect::ClockSkew { is_skewed });
         }
         self.evaluate(now, out);
         if now >= self.next_round {
             self.round(wall, out);
+            self.time.on_sent(self.version, now);
             // A late round does not cause a burst of further ones.
             let due = MonotonicMs(self.next_round.0 + self.options.round_ms);
             let late = due <= now;
@@ -465,7 +473,7 @@ impl Gossip {
         if message.version.generation > member.version.generation {
             // A new process: reset its heartbeat history and clock samples, and consider it alive
             // at once.
-            self.clock.forget(node);
+            self.time.forget(node);
             member.direct =
                 PhiAccrualDetector::new(options.detector, member.direct.expected_ms(), now);
             member.heartbeats = options.heartbeats_to_recover;
@@ -482,19 +490,21 @@ impl Gossip {
         (member.refused, member.linked_at) = (false, None);
         member.report = Some(message.own);
         member.suspects.clone_from(&message.suspects);
-        if member.clock_skewed != message.clock_skewed {
-            member.clock_skewed = message.clock_skewed;
-            out.push(Effect::ClockSkew { node, is_skewed: message.clock_skewed });
-        }
-        if self.pause.is_none() {
-            self.clock.on_heartbeat(node, message.wall, wall, now);
-        }
+        member.clock_skewed = message.clock_skewed;
+        // The time is set before the member counts as alive, so no quorum precedes it.
+        self.time.on_heartbeat((self.me, node), message, now);
+        self.update_time(now, wall, out);
         if message.leaving {
             self.members[at].left_at = Some(message.version);
             self.set_state(at, MemberState::Left, out);
         } else if self.members[at].state == MemberState::Left {
             self.set_state(at, MemberState::Alive, out);
         }
+    }
+
+    fn update_time(&mut self, now: MonotonicMs, wall: UnixMs, out: &mut Vec<Effect>) {
+        self.last_wall = (now, wall);
+        out.extend(self.time.update(now, wall, self.members.is_empty()).map(Effect::TimeChanged));
     }
 
     fn on_rumour(&mut self, rumour: &Rumour, now: MonotonicMs, out: &mut Vec<Effect>) {
@@ -543,6 +553,7 @@ impl Gossip {
             member.linked_at.take_if(|at| now.since(*at) >= FIRST_HEARTBEAT_WAIT_MS);
             if member.silent {
                 member.heartbeats = 0;
+                self.time.forget(member.node);
             }
         }
         for at in 0..self.members.len() {
@@ -689,6 +700,21 @@ impl Gossip {
         self.index_of(node).map(|at| self.members[at].state)
     }
 
+    /// Records the latest timestamp in the log of a starting node. The time cannot be before it.
+    pub fn set_log_end(&mut self, log_end: UnixMs) {
+        self.time.set_log_end(log_end);
+    }
+
+    /// How many members' wall clocks this node hears.
+    pub fn clocks_heard(&self) -> usize {
+        self.time.peers_heard()
+    }
+
+    /// Whether a member reports its wall clock as skewed.
+    pub fn is_skewed(&self, node: NodeId) -> bool {
+        self.index_of(node).is_some_and(|at| self.members[at].clock_skewed)
+    }
+
     /// The skew detector of this node's clock.
     pub fn clock(&self) -> &ClockSkewDetector {
         &self.clock
@@ -705,7 +731,7 @@ impl Gossip {
             version: member.version,
             report: member.report,
             clock_skewed: member.clock_skewed,
-            clock_offset_ms: self.clock.offset_ms(node),
+            clock_offset_ms: self.time.peer_offset_ms(node, self.last_wall.0, self.last_wall.1),
             suspected_by: self.witnesses_against(member).collect(),
         })
     }

@@ -114,7 +114,7 @@ pub struct Message {
     pub wall: UnixMs,
     /// The sender is shutting down, or has stepped down.
     pub leaving: bool,
-    /// The sender's clock is skewed, so it does not coordinate.
+    /// The sender's wall clock is skewed. Up to release 0.3.0, it then does not coordinate.
     pub clock_skewed: bool,
     /// The sender's report about itself.
     pub own: GossipReport,

@@ -2,7 +2,8 @@
 //! suspicion.
 //!
 //! [`gossip`] tracks which members are alive. [`peer_state`] combines that with link events into
-//! the peer status that routing uses. [`clock_skew`] detects skew of this node's own clock.
+//! the peer status that routing uses. [`majority_time`] derives this node's time from the members'
+//! clocks, and [`clock_skew`] detects that its own is wrong.
 //! Suspicion affects routing, never ownership. [`incarnation`] detects nodes that have lost their
 //! data directory, [`lineage`] and [`resume_points`] those that return with a lost one, and
 //! [`usage`] those that are running out of memory or disk. [`disk_stall`] decides when this node
@@ -14,6 +15,7 @@ pub mod gossip;
 pub mod heartbeat;
 pub mod incarnation;
 pub mod lineage;
+pub mod majority_time;
 pub mod peer_state;
 pub mod phi;
 pub mod resume_points;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::clock;
+use kvorum_anti_entropy::gc_watermark::promise_horizon;
 use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_membership::gossip::{Effect, Gossip, MemberState, Options};
 use kvorum_membership::heartbeat::{GossipReport, Message};
 use kvorum_membership::peer_state::{PeerStateMachine, Suspicion};
 use kvorum_peer::format::FORMAT_WITH_USAGE;
 use kvorum_ring::topology::Epoch;
-use kvorum_runtime::time::Ticker;
+use kvorum_runtime::time::{Instant, Ticker};
 use kvorum_runtime::{debug, info, warn};
 
 use super::Node;
@@ -62,7 +63,12 @@ impl Node {
         let now = self.cluster.monotonic_now();
         self.update_gossip(|gossip, out| {
             gossip.set_stepped_down(disk.verdict.must_step_down);
-            gossip.on_tick(now, clock::now(), &own, out);
+            gossip.on_tick(self.cluster.monotonic_now(), clock::wall(), &own, out);
+            for peer in self.cluster.peers() {
+                let yields = gossip.is_skewed(self.cluster.routes.node(peer))
+                    && !self.replication.supports(peer, Capability::MajorityTime);
+                self.cluster.set_clock_skewed(peer, yields);
+            }
         });
         for peer in self.cluster.peers() {
             self.repair.update_peer_state(peer, PeerStateMachine::on_tick);
@@ -112,7 +118,14 @@ impl Node {
                     }
                 }
                 self.update_gossip(|gossip, out| {
-                    gossip.on_message(peer, &message, now, clock::now(), out);
+                    // Both clocks are read under the lock, or its wait would count as their offset.
+                    gossip.on_message(
+                        peer,
+                        &message,
+                        self.cluster.monotonic_now(),
+                        clock::wall(),
+                        out,
+                    );
                     if gossip.state(peer) == Some(MemberState::Alive) {
                         self.cluster.disk.set_peer(peer, Some(message.own));
                     }
@@ -160,7 +173,7 @@ impl Node {
 
     /// Announces to all peers that this node is shutting down.
     pub(super) fn announce_shutdown(&self) {
-        self.update_gossip(|gossip, out| gossip.leave(clock::now(), out));
+        self.update_gossip(|gossip, out| gossip.leave(clock::wall(), out));
     }
 
     fn update_gossip(&self, update: impl FnOnce(&mut Gossip, &mut Vec<Effect>)) {
@@ -177,6 +190,8 @@ impl Node {
                 let peer = self.cluster.routes.index(to);
                 let supports =
                     |what| peer.is_some_and(|peer| self.replication.supports(peer, what));
+                // An earlier release would take over from this node.
+                message.clock_skewed &= supports(Capability::MajorityTime);
                 message.own.needs_eviction &= supports(Capability::PeerEviction);
                 message.own.is_busy = supports(Capability::BusyReports)
                     && peer.is_some_and(|peer| self.is_busy_for(peer, &message.own));
@@ -209,24 +224,20 @@ impl Node {
                         .update_peer_state(index, |peer, now| peer.on_suspicion(suspicion, now));
                 }
             }
-            Effect::ClockSkew { node, is_skewed } => self.on_clock_skew_changed(node, is_skewed),
-            Effect::ResumedAfterPause { ms } => self.on_process_pause(ms),
-        }
-    }
-
-    fn on_clock_skew_changed(&self, node: NodeId, is_skewed: bool) {
-        let Some(index) = self.cluster.routes.index(node) else { return };
-        self.cluster.set_clock_skewed(index, is_skewed);
-        if index == self.cluster.routes.me() {
-            match is_skewed {
-                true => {
-                    warn!("local clock is skewed against the peers; this node stops coordinating")
-                }
-                false => info!("local clock agrees with the peers again"),
+            Effect::ClockSkew { is_skewed: true } => {
+                warn!("local clock disagrees with the cluster's time; this node does not use it");
             }
-            self.cluster.update_local_state(&self.engine);
-        } else {
-            self.repair.update_peer_state(index, |_, _| {});
+            Effect::ClockSkew { is_skewed: false } => {
+                info!("local clock agrees with the peers again");
+            }
+            Effect::TimeChanged(source) => {
+                let now = Instant::now();
+                self.cluster.time.set_source(source, now, self.cluster.monotonic_at(now));
+                let horizon = promise_horizon(clock::now()).ms();
+                self.engine.store.withdraw_time_above(horizon);
+                self.pubsub.expired_events.withdraw_above(horizon);
+            }
+            Effect::ResumedAfterPause { ms } => self.on_process_pause(ms),
         }
     }
 

@@ -264,6 +264,7 @@ impl Node {
         let options = peer::options::Options { keyring, encryption, resolver, ..options };
         self.linear.apply_topology();
         self.replication.update_peer_formats(&self.engine);
+        self.cluster.update_gossip(|gossip, _| gossip.set_log_end(losses.log_end.ms()), drop);
         let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));
         self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listeners)?);
         self.spawn_gossip();
@@ -287,11 +288,15 @@ impl Node {
         let evicting = self.executor.clone();
         spawn(async move { evicting.eviction_loop().await });
         let expiring = self.executor.clone();
-        spawn(async move { expiring.expire_loop().await });
+        spawn(async move {
+            expiring.cluster.time.wait_until_confirmed().await;
+            expiring.expire_loop().await;
+        });
         spawn(request::shard::stray_keys::StrayKeyMover::new(self.executor.clone()).run());
         let collecting = self.repair.gc.clone();
         spawn(async move { collecting.tombstone_gc_loop().await });
         self.cluster.wait_for_peer_contact().await;
+        cluster::time::wait_for_peer_clocks(&self.cluster).await;
         self.repair.pending_sync.update(PendingSync::on_handshakes_done);
         self.repair.poll_config_check();
         self.topology.check_fenced();

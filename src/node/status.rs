@@ -110,7 +110,7 @@ impl Node {
         let view = self.cluster.gossip_view(node, now);
         let is_me = node == self.cluster.id();
         let lag = if is_me { ReplicationLag::default() } else { self.replication.lag_of(node) };
-        let own_view = || self.cluster.own_gossip_view(self.own_report(), now);
+        let own_view = || self.cluster.own_gossip_view(self.own_report());
         let GossipView {
             state,
             phi,

@@ -24,6 +24,7 @@ pub mod cpu_timer;
 pub mod host;
 pub mod lock;
 pub mod log_target;
+pub mod node_time;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulator;
 pub mod task;

@@ -197,10 +197,8 @@ impl Simulation {
                     let now = self.now;
                     self.nodes[at].changes.push((now, node, state));
                 }
-                Effect::ClockSkew { node: of, is_skewed } if of == node(at) => {
-                    self.nodes[at].clock_skewed = is_skewed
-                }
-                Effect::ClockSkew { .. } => {}
+                Effect::ClockSkew { is_skewed } => self.nodes[at].clock_skewed = is_skewed,
+                Effect::TimeChanged(_) => {}
                 Effect::ResumedAfterPause { ms } => self.nodes[at].paused_ms += ms,
             }
         }

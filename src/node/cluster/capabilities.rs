@@ -71,6 +71,8 @@ pub(crate) enum Capability {
     DocumentsAllowed = 40,
     /// [Notices of served pops](crate::request::served_pops).
     ServedPops = 41,
+    /// [Time from a majority](kvorum_membership::majority_time): a skewed clock does not make it yield.
+    MajorityTime = 45,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -107,6 +109,7 @@ impl Capabilities {
         Capability::PeerEviction,
         Capability::ReadReports,
         Capability::BusyReports,
+        Capability::MajorityTime,
         Capability::GossipDeltas,
         Capability::EarlyReplies,
         Capability::Receipts,

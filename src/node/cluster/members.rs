@@ -47,6 +47,7 @@ const STARTUP_CONTACT_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct MemberEntry {
     state: PeerStateMachine,
+    /// Whether it runs a release that yields while its wall clock is skewed, and does so now.
     is_clock_skewed: bool,
     is_far_behind: bool,
     /// What must happen before others take over, once this node has declared the member dead.
@@ -160,7 +161,13 @@ impl LoadSample {
 impl Cluster {
     /// The current time on this node's monotonic clock.
     pub(crate) fn monotonic_now(&self) -> MonotonicMs {
-        MonotonicMs(self.members.started_at.elapsed().as_millis() as u64)
+        self.monotonic_at(Instant::now())
+    }
+
+    /// The same at `now`.
+    #[inline]
+    pub(crate) fn monotonic_at(&self, now: Instant) -> MonotonicMs {
+        MonotonicMs((now - self.members.started_at).as_millis() as u64)
     }
 
     /// Records that `peer` has responded, or is known not to.
@@ -236,8 +243,8 @@ impl Cluster {
         effects.into_iter().for_each(apply);
     }
 
-    /// Records whether a member's clock is skewed. The routing table reflects it after the next
-    /// event.
+    /// Records whether a member yields because its clock is skewed. The routing table reflects it
+    /// after the next event.
     pub(crate) fn set_clock_skewed(&self, peer: MemberIndex, is_skewed: bool) {
         self.members.entries[usize::from(peer)].lock().is_clock_skewed = is_skewed;
     }
@@ -408,10 +415,8 @@ impl Cluster {
         {
             self.begin_handover(is_current);
         }
-        let must_yield = entry.is_clock_skewed
-            || entry.is_far_behind
-            || engine.is_ignoring_changes()
-            || self.is_awaiting_step_backs();
+        let must_yield =
+            entry.is_far_behind || engine.is_ignoring_changes() || self.is_awaiting_step_backs();
         let reachability = Reachability::of_self(is_current, must_yield);
         self.routes.set_reachability(me, reachability);
     }
@@ -422,7 +427,7 @@ impl Cluster {
     }
 
     /// The equivalent view of this node, whose report is `own`.
-    pub(crate) fn own_gossip_view(&self, own: GossipReport, now: MonotonicMs) -> GossipView {
+    pub(crate) fn own_gossip_view(&self, own: GossipReport) -> GossipView {
         let gossip = self.members.gossip.lock();
         GossipView {
             state: MemberState::Alive,
@@ -432,7 +437,7 @@ impl Cluster {
             version: gossip.version(),
             report: Some(own),
             clock_skewed: gossip.clock().is_skewed(),
-            clock_offset_ms: Some(gossip.clock().median_ms(now)),
+            clock_offset_ms: Some(gossip.clock().correction_ms()),
             suspected_by: Vec::new(),
         }
     }

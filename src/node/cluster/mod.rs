@@ -18,6 +18,7 @@ pub(super) mod keyspace_summary;
 mod layout;
 pub mod members;
 mod regions;
+pub(super) mod time;
 pub(super) mod unsettled;
 pub(super) mod writer_changes;
 
@@ -52,6 +53,7 @@ use epoch_fence::EpochFences;
 use handover::HandoverState;
 use layout::LayoutState;
 use members::MemberTable;
+use time::TimeState;
 use unsettled::UnsettledVnodes;
 
 use super::common::{LocatedKey, ResolvedCommand};
@@ -85,6 +87,7 @@ pub struct Cluster {
     advertised: AdvertisedAddresses,
     address_changes: AddressChanges,
     members: MemberTable,
+    pub(super) time: TimeState,
     handover: HandoverState,
     fences: EpochFences,
     pub(super) unsettled: UnsettledVnodes,
@@ -124,7 +127,8 @@ impl Cluster {
             disk: SharedDiskState::default(),
             advertised: AdvertisedAddresses::new(id, client_address),
             address_changes: AddressChanges::new(moved.clone()),
-            members: MemberTable::new(&routes, clock::now()),
+            members: MemberTable::new(&routes, clock::wall()),
+            time: TimeState::new(),
             handover: HandoverState::new(),
             fences: EpochFences::new(topology.epoch()),
             unsettled: UnsettledVnodes::new(&routes, &topology, &active_contracts.contracts, apart),

@@ -18,6 +18,8 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::clock;
+use kvorum_anti_entropy::gc_watermark::promise_horizon;
 use kvorum_base::id::VnodeId;
 use kvorum_base::limits::VNODES_MAX;
 use kvorum_base::time::UnixMs;
@@ -78,6 +80,15 @@ impl ExpiredEvents {
         self.watermarks[vnode.index()].fetch_max(to.0, Ordering::Relaxed);
     }
 
+    /// Forgets the watermarks after `horizon`, because the time has stepped back.
+    pub(crate) fn withdraw_above(&self, horizon: UnixMs) {
+        for watermark in &self.watermarks {
+            if watermark.load(Ordering::Relaxed) > horizon.0 {
+                watermark.store(0, Ordering::Relaxed);
+            }
+        }
+    }
+
     /// Records that a sweep has visited all keys that had expired by `now`.
     pub(crate) fn sweep(&self, now: UnixMs) {
         self.swept.store(now.0, Ordering::Relaxed);
@@ -112,14 +123,16 @@ impl ExpiredEvents {
         out
     }
 
-    /// Raises the watermarks to those that a peer has encoded.
+    /// Raises the watermarks to those that a peer has encoded, unless its clock was far ahead.
     pub(crate) fn merge(&self, encoded: &[u8]) -> Result<(), WireError> {
-        let mut cursor = Cursor::new(encoded);
+        let (mut cursor, horizon) = (Cursor::new(encoded), promise_horizon(clock::now()).ms());
         while !cursor.is_empty() {
             let (first, count, to) = (cursor.u16()?, cursor.u16()?, UnixMs(cursor.u64()?));
             let end = first.checked_add(count).filter(|&end| end <= VNODES_MAX);
             let end = end.ok_or(WireError::Malformed("run of vnodes"))?;
-            (first..end).for_each(|vnode| self.raise(VnodeId(vnode), to));
+            if to <= horizon {
+                (first..end).for_each(|vnode| self.raise(VnodeId(vnode), to));
+            }
         }
         Ok(())
     }

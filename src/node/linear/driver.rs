@@ -298,7 +298,7 @@ impl GroupDriver {
         // The time is read after the inputs, so that none is from its future.
         let events = std::mem::take(&mut *self.handle.events.lock());
         let batches = std::mem::take(&mut *self.handle.loader.group.inbox.batches.lock());
-        let now = (self.links.clock.now(), clock::now());
+        let now = (self.links.clock.now(), clock::wall());
         let time = self
             .store
             .as_ref()
@@ -506,7 +506,7 @@ impl GroupDriver {
             let is_persist = matches!(effect, Effect::Persist(_));
             self.apply(effect, &mut last_sent).await;
             if is_persist && self.has_state_error {
-                let now = (self.links.clock.now(), clock::now());
+                let now = (self.links.clock.now(), clock::wall());
                 return self
                     .feed(now, |replica, env| replica.on_persist_failed(effects.collect(), env));
             }
@@ -640,7 +640,7 @@ impl GroupDriver {
             self.handle.loader.node.cluster.leader_changes.fetch_add(1, Ordering::AcqRel);
             self.handle.loader.group.set_route(route);
             self.active_at = now;
-            self.update_view((now, clock::now()));
+            self.update_view((now, clock::wall()));
         }
     }
 
@@ -648,7 +648,7 @@ impl GroupDriver {
     async fn close(mut self) {
         let group = self.handle.loader.group.clone();
         group.set_route(GroupRoute::Down);
-        self.feed((self.links.clock.now(), clock::now()), Replica::shut_down);
+        self.feed((self.links.clock.now(), clock::wall()), Replica::shut_down);
         self.take_inputs();
         self.release();
         group.set_scheduler(None);

@@ -170,6 +170,8 @@ impl GcService {
         let Some(since) = store.gc_backlog_since(vnode) else { return false };
         let (watermark, is_old) = (store.watermark(vnode), |at: UnixMs| at.0 + STALL_MS < now.0);
         is_old(since)
+            // The timestamps stay ahead after the time has stepped back.
+            || since.0 > now.0 + STALL_MS
             || watermark.has_authors() && is_old(watermark.common().ms())
             || self.cluster.peers().any(|peer| self.replication.is_dead_and_unlinked(peer))
     }

@@ -26,7 +26,7 @@ use crate::replication::Replication;
 use crate::request::Executor;
 use kvorum_anti_entropy::author_progress::AuthorProgress;
 use kvorum_anti_entropy::exchange::ExchangeOutcome;
-use kvorum_anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage};
+use kvorum_anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage, promise_horizon};
 use kvorum_anti_entropy::pending_sync::{PendingSync, SyncSeq};
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::Hlc;
@@ -206,6 +206,7 @@ impl GcService {
         loop {
             sleep(POLL_INTERVAL).await;
             self.engine.idle.wait().await;
+            self.review_promises(&mut self.watermarks.lock());
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
@@ -263,9 +264,22 @@ impl GcService {
             && !self.replication.has_large_records_pending(self.cluster.peers())
     }
 
+    /// Keeps the promises of earlier processes, and withdraws what is far ahead of the time.
+    fn review_promises(&self, watermarks: &mut GcWatermarks) {
+        let (store, horizon) = (&self.engine.store, promise_horizon(clock::now()));
+        store.withdraw_time_above(horizon.ms());
+        let trusted = if self.cluster.time.is_confirmed() { horizon } else { Hlc::ZERO };
+        if let Some(inherited) = watermarks.inherit_promises(trusted) {
+            store.raise_clocks(inherited);
+        }
+    }
+
     /// If a candidate is due, stops writing at or below it, and promises that once all earlier
     /// writes are in the streams. Returns whether there is anything to send.
     fn promise_candidate(&self) -> bool {
+        if !self.cluster.time.is_confirmed() {
+            return false;
+        }
         let (now, grace_periods) = (clock::now(), &self.executor.grace_periods);
         let mut watermarks = self.watermarks.lock();
         let mut pending_promise = self.pending_promise.lock();
@@ -302,6 +316,9 @@ impl GcService {
     /// Handles a new link to `peer`.
     pub(crate) fn on_gc_link_up(&self, peer: MemberIndex) {
         self.progress.lock().on_link_up(self.cluster.routes.node(peer));
+        let stored = self.engine.vnodes().map(|vnode| self.engine.store.watermark(vnode).common());
+        let stored = stored.max().unwrap_or_default();
+        self.watermarks.lock().record_stored(stored);
         self.send_gc_watermarks(peer);
     }
 
@@ -322,8 +339,16 @@ impl GcService {
         self.engine.idle.record_activity();
         match WatermarkMessage::decode(body) {
             Ok(message) => {
-                self.engine.store.promise_writes_above(message.receiver_promised);
-                self.watermarks.lock().on_message(self.cluster.routes.node(peer), &message);
+                let (from, horizon) =
+                    (self.cluster.routes.node(peer), promise_horizon(clock::now()));
+                let mut watermarks = self.watermarks.lock();
+                let is_withdrawn = watermarks.accept_withdrawal(from, &message, horizon);
+                watermarks.on_message(from, &message);
+                self.review_promises(&mut watermarks);
+                drop(watermarks);
+                if is_withdrawn {
+                    self.send_gc_watermarks(peer);
+                }
             }
             Err(why) => {
                 let peer = self.cluster.routes.node(peer);

@@ -457,7 +457,7 @@ impl ExchangeService {
     /// Registers entries of `vnode` as in flight, and returns the id under which they will be
     /// acknowledged.
     pub(crate) fn register_transfer(&self, peer: MemberIndex, vnode: VnodeId, cost: usize) -> u64 {
-        let deadline = UnixMs(clock::now().0 + ACK_TIMEOUT_MS);
+        let deadline = UnixMs(self.engine.store.clamp_now(clock::now()).0 + ACK_TIMEOUT_MS);
         let (node, mut sent) = (self.cluster.routes.node(peer), SyncSeq::default());
         self.pending_sync
             .update_for(vnode.0..vnode.0 + 1, |pending, _| sent = pending.on_sent(vnode, node));

@@ -226,16 +226,23 @@ impl Executor {
     /// Starts a batch and samples the clocks.
     pub fn begin(&self, batch: &mut Batch) {
         batch.grace_guard.enter();
-        (batch.now, batch.monotonic) = (crate::common::clock::now(), self.cluster.monotonic_now());
+        self.sample_clocks(batch);
         if self.cluster.has_undetected_pause(batch.monotonic) {
             self.cluster.wait_for_pause_detection();
-            (batch.now, batch.monotonic) =
-                (crate::common::clock::now(), self.cluster.monotonic_now());
+            self.sample_clocks(batch);
         }
         batch.events.classes = self.pubsub.notify_classes();
         batch.events.is_tracked = self.pubsub.has_trackers();
         batch.events.answered.clear();
         (batch.has_writes, batch.added_size) = (false, 0);
+    }
+
+    /// A relative TTL counts from the promised time if that is later, or it could end at once.
+    #[inline(always)]
+    fn sample_clocks(&self, batch: &mut Batch) {
+        let now = kvorum_runtime::time::Instant::now();
+        batch.now = self.engine.store.clamp_now(crate::common::clock::at(now));
+        batch.monotonic = self.cluster.monotonic_at(now);
     }
 }
 

@@ -35,6 +35,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 use super::lock::Mutex;
+use super::node_time::NodeTime;
 use super::time::Instant;
 use stacks::{Poller, StackPool};
 
@@ -83,6 +84,7 @@ struct Process {
     machine: Rc<Machine>,
     is_paused: bool,
     stop_request: Arc<Notify>,
+    time: Rc<NodeTime>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -287,6 +289,11 @@ pub fn unix_time() -> Duration {
     Duration::from_secs(START_TIME.as_secs().saturating_add_signed(offset_s)) + elapsed()
 }
 
+/// The time of the node that the current process runs.
+pub(crate) fn node_time() -> Rc<NodeTime> {
+    with_world(|world| world.process(world.current.1).time.clone())
+}
+
 /// When a timer of tokio that is set to `deadline` fires.
 pub fn next_tick(deadline: Instant) -> Instant {
     let since_start = deadline - with_world(|world| world.started_at);
@@ -347,7 +354,8 @@ pub fn machine() -> Rc<Machine> {
 pub fn start_process(machine: Rc<Machine>, main: impl Future<Output = ()> + 'static) -> ProcessId {
     with_world(|world| {
         let id = ProcessId(world.processes.len() as u32);
-        world.processes.push(Process { machine, is_paused: false, stop_request: Arc::default() });
+        let (stop_request, time) = Default::default();
+        world.processes.push(Process { machine, is_paused: false, stop_request, time });
         world.add_job(id, Box::pin(main));
         id
     })

@@ -28,7 +28,7 @@ use kvorum_peer::state::LinkState;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 use kvorum_runtime::host;
-use kvorum_runtime::time::{Instant, unix_time};
+use kvorum_runtime::time::Instant;
 use kvorum_storage::allocator::HeapStats;
 use kvorum_storage::store::key_counts::KeyCounts;
 
@@ -83,7 +83,7 @@ fn lolwut(args: &[&[u8]], out: &mut Reply) {
 }
 
 fn time(out: &mut Reply) {
-    let since = unix_time();
+    let since = kvorum_runtime::node_time::now();
     out.array(2);
     out.bulk(since.as_secs().to_string().as_bytes());
     out.bulk(since.subsec_micros().to_string().as_bytes());

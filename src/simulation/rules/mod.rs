@@ -4,6 +4,7 @@
 //! No periodic exchange runs here, because that would repair what a missing rule has caused.
 
 mod blocking_pops;
+mod clocks;
 mod data_loss;
 mod disk_stalls;
 mod early_replies;

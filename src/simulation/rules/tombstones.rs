@@ -135,17 +135,15 @@ fn watermark_waits_for_a_large_record_on_a_slow_link() {
 #[test]
 fn write_while_the_clock_is_set_back_is_above_the_watermark() {
     simulate(|| {
-        const WRITES: usize = 400;
+        const WRITES: usize = 100;
         let options = Options::new(3, 3, 1, 2).together().args("--exchange-interval 0");
         let cluster = &Cluster::with(options);
-        for nth in 0..WRITES {
-            run(cluster, 1, "SET gone 1");
-            run(cluster, 1, "DEL gone");
-            cluster.set_clock_offset_s(1, -10);
-            run(cluster, 1, &format!("SET kept:{nth} 1"));
-            cluster.set_clock_offset_s(1, 0);
-            thread::sleep(Duration::from_millis(20));
-        }
+        run(cluster, 1, "SET gone 1");
+        run(cluster, 1, "DEL gone");
+        settle();
+        (1..=3).for_each(|node| cluster.set_clock_offset_s(node, -60));
+        settle();
+        run_each(cluster, 1, 0..WRITES, "SET kept:# 1");
         divergence::await_equal(cluster, 256, WITHIN);
         assert_eq!(replica_size(cluster, 2), Value::Integer(WRITES as i64));
     });

@@ -30,7 +30,7 @@ use crate::store::vnode_write::VnodeWrite;
 use kvorum_base::id::VnodeId;
 use kvorum_base::prefetch::prefetch;
 use kvorum_base::time::UnixMs;
-use kvorum_runtime::time::{Instant, unix_time};
+use kvorum_runtime::time::Instant;
 use kvorum_value::record;
 
 use super::key_files::{SegmentReader, scan};
@@ -397,6 +397,6 @@ impl SegmentScan {
 }
 
 fn now() -> UnixMs {
-    let since = unix_time();
+    let since = kvorum_runtime::node_time::now();
     UnixMs(since.as_millis() as u64)
 }

@@ -17,7 +17,7 @@ use kvorum_value::view::ValueKind;
 use super::VnodeState;
 use super::accounting::decoded;
 use super::block::{Block, ColdEntry, Encoding};
-use super::gc_watermark::{SLICE_MS, whole_expiry};
+use super::gc_watermark::{SLICE_MS, WATERMARK_TIMEOUT_MS, whole_expiry};
 use super::overflow::due_keys::recall_due_keys;
 use super::spill::can_expire_partly;
 use super::table::PREFETCH_BATCH;
@@ -147,10 +147,10 @@ impl VnodeWrite<'_> {
         let block = self.table.get_resident(hash, |block| block.has_hash(seed, hash))?;
         let at = first_expiry_of(block)?;
         // A key whose expiry precedes its last write expires with that write, whichever clock is
-        // used.
+        // used. But no watermark comes soon for a write from the future.
         let precedes_write = at <= last_written(block).ms();
-        let whole =
-            whole_expiry(block).filter(|end| precedes_write || end.0 <= now.0 + lookahead_ms);
+        let lookahead_ms = if precedes_write { WATERMARK_TIMEOUT_MS } else { lookahead_ms };
+        let whole = whole_expiry(block).filter(|end| end.0 <= now.0 + lookahead_ms);
         if let Some(end) = whole.filter(|_| at <= now) {
             on_expired(block.key(), end);
         }

@@ -58,7 +58,7 @@ pub(crate) const SLICE_MS: Threshold<u64> = Threshold { product: 1_024, tests: 1
 
 /// How long an expired key waits for the watermark. After that its coordinator deletes it, since a
 /// replica may be unreachable.
-const WATERMARK_TIMEOUT_MS: u64 = 10_000;
+pub(super) const WATERMARK_TIMEOUT_MS: u64 = 10_000;
 
 /// Keys checked per lock acquisition.
 pub(crate) const CHECKS_PER_LOCK: usize = 512;
@@ -485,6 +485,19 @@ impl Store {
     /// expires by then counts as live.
     pub fn promise_writes_above(&self, to: Hlc) {
         self.promised_ms.fetch_max(to.ms().0, Ordering::Relaxed);
+        self.raise_clocks(to);
+    }
+
+    /// Lets keys expire by the caller's time again, if the promised time is after `horizon`. New
+    /// writes stay above the promise, so no watermark drops them, whatever their TTL.
+    pub fn withdraw_time_above(&self, horizon: UnixMs) {
+        if self.clamp_now(horizon) > horizon {
+            self.promised_ms.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Gives all later writes timestamps above `to`.
+    pub fn raise_clocks(&self, to: Hlc) {
         for state in &self.vnodes {
             let mut state = self.lock(state);
             state.hlc = state.hlc.max(to);

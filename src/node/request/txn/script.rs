@@ -41,7 +41,7 @@ use kvorum_ring::database::{Database, name_of};
 use kvorum_runtime::cpu_timer::CpuTimer;
 use kvorum_runtime::host;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::time::{Instant, unix_time};
+use kvorum_runtime::time::Instant;
 use kvorum_runtime::{debug, info, warn};
 use kvorum_script::engine::{Options, ScriptEngine, ScriptRequest};
 use kvorum_script::flags::RunConditions;
@@ -485,7 +485,7 @@ impl ScriptHost<'_, '_, '_> {
                 let now = match self.txn.executor.scope {
                     // The clock by which the group's keys expire.
                     Some(_) => Duration::from_millis(self.txn.now.0),
-                    None => unix_time(),
+                    None => kvorum_runtime::node_time::now(),
                 };
                 reply.array(2);
                 reply.bulk(now.as_secs().to_string().as_bytes());
