@@ -73,11 +73,9 @@ pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Resu
 
         let (start, mut ledgers) = (Instant::now(), Vec::new());
         while schedule.must_continue(&nodes) || start.elapsed() < plan.duration {
-            let has_documents = nodes.next_to_upgrade().is_none();
             let round = schedule.next_round(&mut nodes);
             let name = format!("round {} ({round})", round.number);
-            let ledger =
-                Ledger::new(setup, round.number, round.loses_a_disk(), has_streams, has_documents);
+            let ledger = Ledger::new(setup, round.number, round.loses_a_disk(), has_streams);
             run_round(&mut nodes, &round, &ledger, load.as_ref())
                 .map_err(|why| format!("{name}: {why}"))?;
             let counts = ledger.counts();

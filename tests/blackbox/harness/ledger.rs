@@ -122,26 +122,17 @@ pub(crate) struct Ledger {
     pub(crate) loses_a_disk: bool,
     /// Not during an upgrade from a release without them, and not if every region coordinates.
     pub(crate) has_streams: bool,
-    /// Not until an upgrade has reached every node.
-    pub(crate) has_documents: bool,
     round: usize,
     start: Instant,
     entries: Mutex<Entries>,
 }
 
 impl Ledger {
-    pub(crate) fn new(
-        setup: Setup,
-        round: usize,
-        loses_a_disk: bool,
-        has_streams: bool,
-        has_documents: bool,
-    ) -> Ledger {
+    pub(crate) fn new(setup: Setup, round: usize, loses_a_disk: bool, has_streams: bool) -> Ledger {
         Ledger {
             setup,
             loses_a_disk,
             has_streams,
-            has_documents,
             round,
             start: Instant::now(),
             entries: Mutex::default(),
@@ -150,7 +141,7 @@ impl Ledger {
 
     /// A ledger for keys that outlive the rounds. It expects only what every set-up promises.
     pub(crate) fn for_whole_run() -> Ledger {
-        Ledger::new(Setup::default(), 0, true, false, false)
+        Ledger::new(Setup::default(), 0, true, false)
     }
 
     /// Records a violation if a client's step has timed out. `None` if its connection is lost.

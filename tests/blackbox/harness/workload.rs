@@ -183,7 +183,7 @@ impl<'a> Worker<'a> {
                 let item = self.ledger.new_item(Kind::Stream, group);
                 Some((add(&item), Purpose::Add(vec![item])))
             }
-            15..17 if self.ledger.has_documents => Some(self.on_document(group)),
+            15..17 => Some(self.on_document(group)),
             14 => Some(self.mset(group)),
             _ => None,
         };

@@ -174,8 +174,6 @@ pub(crate) struct Entries {
     pub(crate) acknowledged: u64,
     pub(crate) rejected: u64,
     pub(crate) uncertain: u64,
-    /// Whether every other new bank consists of documents. Older releases have none.
-    pub(crate) allows_documents: bool,
 }
 
 #[derive(Debug)]
@@ -211,7 +209,7 @@ impl History {
             _ => {
                 let is_bank = matches!(workload, Workload::Bank | Workload::WideBank);
                 let number = entries.ops.len();
-                let has_documents = is_bank && entries.allows_documents && number % 2 == 1;
+                let has_documents = is_bank && number % 2 == 1;
                 let set = KeySet { workload, number, has_documents };
                 entries.ops.insert(set, Vec::new());
                 entries.open.insert((workload, slot), (set, 0));

@@ -356,7 +356,6 @@ impl Run {
         let Run { setup, nodes, history, load, .. } = self;
         let (history, load, is_over) = (&*history, load.as_ref(), &is_over);
         history.close_key_sets();
-        history.entries().allows_documents = nodes.next_to_upgrade().is_none();
         thread::scope(|scope| {
             let _stop = StopOnDrop(is_over);
             for (nth, node) in nodes.client_addresses().into_iter().enumerate() {
