@@ -541,7 +541,7 @@ fn a_child_reads_the_same_settings() {
 /// given as flags or variables instead.
 #[test]
 fn settings_of_a_released_version_mean_the_same() {
-    for version in ["056c764", "32b84df", "7fadfef4", "5e1c5cde"] {
+    for version in ["056c764", "32b84df", "7fadfef4", "5e1c5cde", "485c031b"] {
         let root = env!("CARGO_MANIFEST_DIR");
         assert_settings_mean_the_same(&format!(
             "{root}/../../tests/released/{version}/settings.toml"

@@ -20,7 +20,7 @@ mod stores;
 use std::path::{Path, PathBuf};
 
 /// Every released version, oldest first.
-const RELEASES: [&str; 4] = ["056c764", "32b84df", "7fadfef4", "5e1c5cde"];
+const RELEASES: [&str; 5] = ["056c764", "32b84df", "7fadfef4", "5e1c5cde", "485c031b"];
 
 /// The fixture directory of version `name`.
 fn release(name: &str) -> PathBuf {

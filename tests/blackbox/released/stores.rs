@@ -38,7 +38,7 @@ fn open(
     let options = if version == "056c764" { options } else { options.together() };
     let options = options.secret("the secret of stored data");
     // Fewer vnodes mean fewer shards, each of which has a directory.
-    let vnodes = if version == "5e1c5cde" { 16 } else { 256 };
+    let vnodes = if ["056c764", "32b84df", "7fadfef4"].contains(&version) { 256 } else { 16 };
     let options = options.args(&format!("--cluster compat --vnodes {vnodes} --segment-size 1mb"));
     let cluster = Cluster::with(options);
     let transcript = Transcript::read(&release.join(transcript));
@@ -187,7 +187,46 @@ fn cluster_of_5e1c5cde_answers_as_before_after_members_change() {
 
 #[test]
 fn restored_backup_of_5e1c5cde_answers_as_before() {
-    let release = release("5e1c5cde");
+    answers_after_restore("5e1c5cde");
+}
+
+#[test]
+fn stopped_node_of_485c031b_answers_as_before() {
+    answers_as_before("485c031b", "one", 1, "three.txt");
+}
+
+#[test]
+fn killed_node_of_485c031b_answers_as_before() {
+    answers_as_before("485c031b", "killed", 1, "three.txt");
+}
+
+#[test]
+fn cluster_of_485c031b_answers_as_before() {
+    answers_as_before("485c031b", "three", 3, "three.txt");
+}
+
+#[test]
+fn grown_cluster_of_485c031b_answers_as_before() {
+    answers_as_before("485c031b", "grown", 4, "three.txt");
+}
+
+#[test]
+fn regional_cluster_of_485c031b_answers_as_before() {
+    answers_as_before("485c031b", "regions", 3, "regions.txt");
+}
+
+#[test]
+fn cluster_of_485c031b_answers_as_before_after_members_change() {
+    answers_after_members_change("485c031b");
+}
+
+#[test]
+fn restored_backup_of_485c031b_answers_as_before() {
+    answers_after_restore("485c031b");
+}
+
+fn answers_after_restore(version: &str) {
+    let release = release(version);
     let cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"));
     let backup = release.join("three.backup");
     let (status, output) = cluster.tool(1, &["restore", backup.to_str().expect("a path")]);
