@@ -267,6 +267,26 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumSettingsDiffer
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_differing_settings{instance="bad"}', values: 1x60}
+      - {series: 'kvorum_differing_settings{instance="good"}', values: 0x30 1x29}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumSettingsDiffer",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
+  - name: KvorumUnprovenExpiry
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_expired_keys_unproven_total{instance="bad"}', values: 0+30x60}
+      - {series: 'kvorum_expired_keys_unproven_total{instance="good"}', values: 5x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumUnprovenExpiry",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: KvorumClockSkewed
     interval: 1m
     input_series:

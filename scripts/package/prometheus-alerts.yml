@@ -236,6 +236,25 @@ groups:
           description: >-
             Further clients will be rejected. Raise maxclients, or look for leaks in `CLIENT LIST`.
 
+      - alert: KvorumSettingsDiffer
+        expr: kvorum_differing_settings > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The settings of {{ $labels.instance }} differ from those of the other members"
+          description: >-
+            Its limits, eviction policy or `remove-lost-after` are outvoted. `kvorum status` names the
+            setting. Give all members the same value.
+
+      - alert: KvorumUnprovenExpiry
+        expr: increase(kvorum_expired_keys_unproven_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} deletes expired keys that it cannot check with all members"
+          description: >-
+            Such a key is lost even if an unreachable member has extended its TTL. Bring back or remove
+            the members that `kvorum status` names.
+
       - alert: KvorumClockSkewed
         expr: kvorum_clock_skewed == 1
         for: 5m

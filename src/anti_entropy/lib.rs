@@ -5,6 +5,7 @@ pub mod author_progress;
 pub mod cpu_budget;
 pub mod exchange;
 pub mod exchange_lock;
+pub mod expiry_proof;
 pub mod gc_watermark;
 pub mod key_list;
 pub mod known_writes;

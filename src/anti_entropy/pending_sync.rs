@@ -715,8 +715,13 @@ impl PendingSync {
         self.start_pending_exchanges(out);
     }
 
-    /// `peer` was sent old transactions in `vnodes`, whose keys may have been removed since.
-    pub fn on_resent(&mut self, peer: NodeId, vnodes: &BTreeSet<VnodeId>, out: &mut Vec<Effect>) {
+    /// Schedules exchanges of those `vnodes` that `peer` shares. No request waits for them.
+    pub fn compare_in_background(
+        &mut self,
+        peer: NodeId,
+        vnodes: &BTreeSet<VnodeId>,
+        out: &mut Vec<Effect>,
+    ) {
         for vnode in vnodes {
             if self.other_replicas.get(vnode).is_some_and(|others| others.contains(&peer)) {
                 schedule_exchange(&mut self.peers, *vnode, peer, &mut self.seq, false);

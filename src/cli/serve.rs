@@ -281,7 +281,6 @@ fn open_node(
         moved_members,
         zone: settings.zone.clone(),
         region: settings.region.clone(),
-        remove_lost_after_ms: settings.remove_lost_after.as_millis() as u64,
     };
     let node = Node::new(options, Some(log), node_state.clone());
     if is_together_requested {

@@ -5,7 +5,7 @@
 //! | memory | keys and values within `maxmemory` | keys within three quarters of it |
 //! | live bytes of the log | within `maxmemory` | within a third of `maxdisk` |
 //!
-//! Only a vnode's coordinator evicts its keys, so the smallest member sets the limit for all. A
+//! Only a vnode's coordinator evicts its keys, within the limits that the members agree on. A
 //! member that is full nevertheless asks the coordinators of its vnodes to [evict](PeerQuota).
 
 use kvorum_base::id::VnodeId;
@@ -45,19 +45,6 @@ pub struct DataLimits {
 }
 
 impl DataLimits {
-    /// Lowers the limits that are set, so that a peer stays within `its` limits too. The two store
-    /// `own_vnodes` and `its_vnodes` vnodes. Having fewer does not lower a limit further: a few
-    /// vnodes, as on a joining node, say little about the size of the others.
-    #[must_use]
-    pub fn within(self, own_vnodes: usize, its: DataLimits, its_vnodes: usize) -> DataLimits {
-        let own_vnodes = own_vnodes.max(its_vnodes);
-        let lower = |own: u64, its: u64| match its > 0 && its_vnodes > 0 {
-            true => own.min(its.saturating_mul(own_vnodes as u64) / its_vnodes as u64),
-            false => own,
-        };
-        DataLimits { memory: lower(self.memory, its.memory), disk: lower(self.disk, its.disk) }
-    }
-
     /// Whether values are meant to spill to disk before keys are evicted.
     pub fn spills(self) -> bool {
         self.disk > 0
@@ -151,17 +138,6 @@ mod tests {
         assert_eq!(limits.room_for_hints(1_000, false), 100_000, "their values spill");
         assert_eq!(DataLimits { disk: 48_000, ..limits }.room_for_hints(1_000, true), 2_000);
         assert!(DataLimits::default().room_for_hints(0, true) > 1 << 50);
-    }
-
-    #[test]
-    fn smallest_member_per_vnode_sets_the_limits_that_are_set() {
-        let own = DataLimits { memory: 1_000, disk: 0 };
-        let peer = DataLimits { memory: 600, disk: 5_000 };
-        assert_eq!(own.within(10, peer, 10), DataLimits { memory: 600, disk: 0 });
-        assert_eq!(own.within(1, peer, 10), own.within(10, peer, 10));
-        assert_eq!(own.within(10, peer, 5), own);
-        assert_eq!(own.within(10, peer, 0), own);
-        assert_eq!(own.within(10, DataLimits::default(), 10), own);
     }
 
     #[test]

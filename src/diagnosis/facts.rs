@@ -27,6 +27,17 @@ pub struct ClusterFacts {
     /// The `linear` groups of which the asked node knows no leader.
     pub leaderless_groups: Vec<GroupFacts>,
     pub change: Option<ChangeFacts>,
+    pub setting_differences: Vec<SettingDifference>,
+}
+
+/// A setting that can delete data, and in which a member differs from the others.
+#[derive(Clone, Debug)]
+pub struct SettingDifference {
+    pub node: NodeId,
+    pub setting: &'static str,
+    /// The member's value, and the one that the members agree on.
+    pub own: String,
+    pub usual: String,
 }
 
 /// How the asked node sees a member.

@@ -7,6 +7,7 @@
 //!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
 //!  │ v × (database v │ incomplete key s) │ is following u8 │ awaited for repair: v × u16
 //!  │ may have parts u8 │ cannot vote u8 │ v × marked database v
+//!  │ unproven expiries v, which an earlier release omits
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -57,6 +58,8 @@ pub struct HealthReport {
     pub may_have_parts: bool,
     /// Whether it is a replica of a Raft group in which it does not vote yet.
     pub cannot_vote: bool,
+    /// The expired keys that it has just deleted, although their TTLs may have been extended.
+    pub unproven_expiries: u64,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -134,6 +137,7 @@ impl HealthReport {
         out.put_u8(self.cannot_vote.into());
         out.put_varint(self.marked_databases.len() as u64);
         self.marked_databases.iter().for_each(|&database| out.put_varint(database));
+        out.put_varint(self.unproven_expiries);
         out
     }
 
@@ -161,6 +165,7 @@ impl HealthReport {
             may_have_parts: at.u8()? != 0,
             cannot_vote: at.u8()? != 0,
             marked_databases: decode_list(at, |at| at.varint())?,
+            unproven_expiries: if at.is_empty() { 0 } else { at.varint()? },
         })
     }
 }
@@ -242,11 +247,14 @@ mod tests {
             is_following: true,
             may_have_parts: true,
             cannot_vote: true,
+            unproven_expiries: 6,
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };
         let bytes = report.to_bytes();
         assert_eq!(HealthReport::decode(&[&bytes[..], b"later"].concat()), Ok(report));
-        assert!((0..bytes.len()).all(|end| HealthReport::decode(&bytes[..end]).is_err()));
+        let released = bytes.len() - 1;
+        assert_eq!(HealthReport::decode(&bytes[..released]).map(|it| it.unproven_expiries), Ok(0));
+        assert!((0..released).all(|end| HealthReport::decode(&bytes[..end]).is_err()));
     }
 }

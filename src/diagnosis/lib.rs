@@ -23,6 +23,7 @@ mod outage;
 pub mod problem;
 #[cfg(test)]
 mod tests;
+mod unasked_deletes;
 pub mod wording;
 
 use kvorum_base::shared_sort::SharedSort;
@@ -41,6 +42,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Problem> {
     }
     let mut problems = availability::problems(facts);
     problems.extend(node_health::problems(facts));
+    problems.extend(unasked_deletes::problems(facts));
     problems.extend(outage::unexplained(facts, &problems));
     problems.shared_sort_by_key(|problem| (problem.severity, problem.kind));
     problems

@@ -16,6 +16,7 @@ pub mod heartbeat;
 pub mod incarnation;
 pub mod lineage;
 pub mod majority_time;
+pub mod member_settings;
 pub mod peer_state;
 pub mod phi;
 pub mod resume_points;

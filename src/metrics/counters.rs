@@ -281,6 +281,8 @@ metrics! {
         Counter exchange_walk_bytes_sent: "Bytes of trees and key lists, without entries, sent \
              in exchanges.",
         Counter exchange_bytes_received: "Bytes of entries and trees received in exchanges.",
+        Counter expired_keys_unproven: "Expired keys deleted although a member that could not be \
+             asked may have extended their TTLs.",
         Counter removals_forgotten: "Tombstones removed by garbage collection.",
         Counter tree_buckets_checked: "Merkle tree buckets recomputed for verification.",
         Counter tree_buckets_mended: "Merkle tree buckets that were wrong and were corrected.",

@@ -1,6 +1,8 @@
 //! Applies `maxmemory`, `maxdisk` and the eviction policies: measures the node's stores, and gives
 //! each the limit above which its executor evicts.
 
+mod agreed_settings;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,6 +10,7 @@ use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_coordinator::data_limits::{DataLimits, head_start};
 use kvorum_linear::replica::GroupRoute;
+use kvorum_membership::member_settings::{MemberSettings, higher_limit, is_clearly_lower};
 use kvorum_membership::usage::MemberUsage;
 use kvorum_ring::topology::Topology;
 use kvorum_runtime::task::yield_now;
@@ -19,6 +22,7 @@ use crate::cluster::Cluster;
 use crate::engine::Engine;
 use crate::repair::gc_watermark::GcService;
 use crate::request::Executor;
+use agreed_settings::{AgreedSettings, SettingsInForce};
 
 /// Tombstones that cannot be purged without an absent member may take this part of the memory
 /// limit. Then eviction stops: it would only replace the remaining keys by tombstones.
@@ -27,12 +31,14 @@ const TOMBSTONES_DIVISOR: u64 = 4;
 /// An excess of more keys than this is evicted in the background, as after a limit is lowered.
 const BACKLOG_KEYS_MIN: usize = 1_024;
 
-/// Keeps the node's stores within its limits, and within those of the other members.
+/// Keeps the node's stores within the limits that the members agree on.
 pub struct DataLimiter {
     engine: Arc<Engine>,
     cluster: Arc<Cluster>,
     executor: Arc<Executor>,
     gc: Arc<GcService>,
+    /// The settings of all members.
+    pub settings: AgreedSettings,
     /// Whether the node holds too much, and has no key left that it may evict itself.
     pub(super) needs_peer_eviction: AtomicBool,
 }
@@ -44,6 +50,11 @@ impl DataLimiter {
             cluster: executor.cluster.clone(),
             executor: executor.clone(),
             gc: gc.clone(),
+            settings: AgreedSettings::new(
+                &executor.engine,
+                &executor.cluster,
+                &executor.replication,
+            ),
             needs_peer_eviction: AtomicBool::new(false),
         }
     }
@@ -56,30 +67,48 @@ impl DataLimiter {
         }
     }
 
-    /// Sets `maxdisk` and the eviction policy of the default keyspace.
-    pub fn set_data_limits(&self, maxdisk: u64, policy: EvictionPolicy) {
-        self.engine.set_data_limits(maxdisk, policy);
+    /// Sets this node's own values, and the default keyspace's `policy` on all nodes, if there is one.
+    pub fn set_own_settings(&self, own: MemberSettings, policy: Option<EvictionPolicy>) {
+        self.settings.set_own(own, policy);
         self.poll_data_limits();
+    }
+
+    /// A node that is full only because its `maxmemory` is below the others' would reject writes that
+    /// they can take. So it coordinates only what no other node can, until the limit changes.
+    fn poll_undersized(&self, own: u64, agreed: u64) {
+        let is_undersized = &self.cluster.is_undersized;
+        let was = is_undersized.load(Ordering::Acquire);
+        let is = is_clearly_lower(own, agreed) && (was || self.engine.store.is_full());
+        if is_undersized.swap(is, Ordering::AcqRel) != is {
+            self.cluster.update_local_state(&self.engine);
+            self.executor.replication.broadcast_status(&self.engine);
+        }
     }
 
     /// Measures the data and updates the stores' limits. Call periodically.
     pub(crate) fn poll_data_limits(&self) {
+        let SettingsInForce { limits, policy, can_evict, own_maxdisk } =
+            self.settings.poll_in_force();
+        // The node must store what the others accept, or one low `maxdisk` would stop all writes.
+        self.engine.set_data_limits(higher_limit(own_maxdisk, limits.disk), policy);
         if self.engine.is_loading() {
             return;
         }
         let (own, topology) = (self.engine.data_limits(), self.cluster.topology());
         self.executor.replication.maxmemory.store(own.memory, Ordering::Relaxed);
+        self.poll_undersized(own.memory, limits.memory);
         let groups = self.engine.attached();
         let engines = groups.iter().chain([&self.engine]);
         let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();
         Store::share_disk(&stores, own.disk);
         let of_keyspaces = topology.keyspaces().all().iter().filter_map(|one| one.policy);
-        let policies: Vec<_> = of_keyspaces.chain([self.engine.eviction_policy()]).collect();
-        let evicts = own != DataLimits::default() && policies.iter().any(|one| one.evicts());
+        let policies: Vec<_> = of_keyspaces.chain([policy]).collect();
+        let evicts =
+            can_evict && limits != DataLimits::default() && policies.iter().any(|one| one.evicts());
         if own.memory == 0 {
             stores.iter().for_each(|store| store.track_accesses_without_budget(evicts));
         }
-        if !evicts && own.disk == 0 {
+        if !evicts && limits.disk == 0 {
             for store in stores {
                 store.set_eviction_limit(None);
                 store.set_over_disk_limit(false);
@@ -89,7 +118,6 @@ impl DataLimiter {
             return;
         }
 
-        let limits = self.cluster_limits(own, &topology);
         let spills = limits.spills();
         let sizes: Vec<StoreSize> = stores.iter().map(|store| store.measure(spills)).collect();
         let total = |part: fn(&StoreSize) -> usize| sizes.iter().map(part).sum::<usize>() as u64;
@@ -115,7 +143,9 @@ impl DataLimiter {
             let room = memory_max.saturating_sub(memory) as usize;
             let memory = (size.memory + room).saturating_sub(memory_excess);
             let limit = EvictionLimit { memory, spills, log_excess };
-            store.set_eviction_limit((evicts && !is_stalled).then_some(limit));
+            // A group's leader needs its majority anyway.
+            let is_cut_off = Arc::ptr_eq(store, self.engine.store()) && self.is_cut_off();
+            store.set_eviction_limit((evicts && !is_stalled && !is_cut_off).then_some(limit));
             let is_many =
                 |excess: usize, all: usize| excess > all / size.keys.max(1) * BACKLOG_KEYS_MIN;
             // Growth of the log shows only here, so at `maxdisk` the batches must pay for all of it.
@@ -177,22 +207,11 @@ impl DataLimiter {
         sizes.into_iter().map(|size| size.map_or(1.0, |size| size / total)).collect()
     }
 
-    /// This node's limits, lowered to what the other members can hold.
-    fn cluster_limits(&self, own: DataLimits, topology: &Topology) -> DataLimits {
-        let (me, all) = (self.cluster.id(), (0..topology.vnodes()).map(VnodeId));
-        let vnodes_of =
-            |node| all.clone().filter(|&vnode| topology.placement(vnode).names(node)).count();
-        // Vnodes that have moved away, and hints, still take space.
-        let has_data = |&vnode: &VnodeId| {
-            topology.placement(vnode).names(me) || self.engine.store.counts(vnode).key_count > 0
-        };
-        let own_vnodes = all.clone().filter(has_data).count();
-        let peers = topology.members().iter().filter(|member| member.node != me);
-        peers.fold(own, |limits, member| {
-            let usage = self.usage_of(member.node);
-            let its = DataLimits { memory: usage.memory.limit, disk: usage.disk.limit };
-            limits.within(own_vnodes, its, vnodes_of(member.node))
-        })
+    /// Whether this node has vnodes, and reaches fewer than W replicas of each.
+    fn is_cut_off(&self) -> bool {
+        let scheduler = &self.executor.router.scheduler;
+        let mut vnodes = self.cluster.replica_vnodes().peekable();
+        vnodes.peek().is_some() && !vnodes.any(|vnode| scheduler.reaches_write_quorum(vnode))
     }
 
     fn head_start(&self, topology: &Topology) -> f64 {

@@ -73,6 +73,7 @@ impl<'a> HealthProbe<'a> {
             awaited_for_repair: cluster.unsettled.read(PendingSync::awaited_for_repair),
             may_have_parts: cluster.unsettled.may_have_parts(),
             cannot_vote: self.cannot_vote(&groups),
+            unproven_expiries: repair.expiry.recently_unproven(),
             damaged_vnodes: engine.vnodes_damaged() as u64,
             in_doubt: groups.iter().map(|group| group.requests.in_doubt as u64).sum(),
             maxmemory: limits.memory,
@@ -236,6 +237,7 @@ impl<'a> HealthProbe<'a> {
                 .collect(),
             keyspaces: self.prefixes().map(|prefix| self.keyspace(prefix, has_routes)).collect(),
             leaderless_groups: groups.collect(),
+            setting_differences: node.limiter.settings.differences(),
             change: document.and_then(|document| document.change.as_ref()).map(change_facts),
         }
     }

@@ -287,10 +287,10 @@ impl Node {
         spawn(async move { watching.hedge_loop().await });
         let evicting = self.executor.clone();
         spawn(async move { evicting.eviction_loop().await });
-        let expiring = self.executor.clone();
+        let (expiring, guard) = (self.executor.clone(), self.repair.expiry.clone());
         spawn(async move {
             expiring.cluster.time.wait_until_confirmed().await;
-            expiring.expire_loop().await;
+            tokio::join!(expiring.expire_loop(&guard), guard.reply_loop());
         });
         spawn(request::shard::stray_keys::StrayKeyMover::new(self.executor.clone()).run());
         let collecting = self.repair.gc.clone();

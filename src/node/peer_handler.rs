@@ -190,10 +190,12 @@ impl PeerHandler for NodePeerHandler {
         if supports_users {
             node.topology.expect_users(peer);
         }
+        node.repair.expiry.on_link_up(peer);
         node.replication.record_link_up(index);
         node.on_peer_linked(peer, index, life, handshake.is_lossy);
         node.repair.begin_stream(index, &handshake, link);
         node.directory_check.on_link_up(index);
+        node.limiter.settings.on_link_up(index);
         node.cluster.set_supports_handover(index, handshake.capabilities.has(Capability::Handover));
         node.cluster.set_client_address(peer, handshake.client_address.as_ref());
         node.cluster.set_listener_ports(peer, handshake.listener_ports);
@@ -593,6 +595,8 @@ impl Node {
             }
             Message::EntrySent { id } => reader.waiting.lock().on_answered(id),
             Message::AuthorProgress { body } => self.repair.gc.on_progress_report(peer, body),
+            Message::ExpiryProof { body } => self.repair.expiry.on_message(peer, body),
+            Message::MemberSettings { body } => self.limiter.settings.on_message(peer, body),
             Message::ReadReport { reads } => record_report(&self.executor, reads, batch.now),
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);

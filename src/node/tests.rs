@@ -59,7 +59,6 @@ fn create_node(node: NodeId, dir: &Path) -> Arc<Node> {
         moved_members: Default::default(),
         zone: None,
         region: None,
-        remove_lost_after_ms: 0,
     };
     Node::new(options, None, Arc::new(node_state))
 }

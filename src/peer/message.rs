@@ -344,6 +344,16 @@ pub enum Message<'a> {
         /// The encoded report.
         body: &'a [u8],
     },
+    /// A `anti_entropy::expiry_proof::ProofMessage`. Sent only to peers that support it.
+    ExpiryProof {
+        /// The encoded message.
+        body: &'a [u8],
+    },
+    /// A `membership::member_settings::SettingsMessage`. Sent only to peers that support it.
+    MemberSettings {
+        /// The encoded message.
+        body: &'a [u8],
+    },
     /// Keys that clients have read at the sender. Sent only to peers that support read reports.
     ReadReport {
         /// For each, its vnode in two bytes and its hash in eight.
@@ -668,6 +678,12 @@ impl<'a> Message<'a> {
             Message::AuthorProgress { body } => {
                 MessageHeader::new(kind::AUTHOR_PROGRESS).finish(body, out)
             }
+            Message::ExpiryProof { body } => {
+                MessageHeader::new(kind::EXPIRY_PROOF).finish(body, out)
+            }
+            Message::MemberSettings { body } => {
+                MessageHeader::new(kind::MEMBER_SETTINGS).finish(body, out)
+            }
             Message::Fork { fork, is_new } => {
                 header_with_u64(kind::FORK, fork).finish(&[u8::from(is_new)], out)
             }
@@ -833,6 +849,8 @@ impl<'a> Message<'a> {
             }
             kind::READ_REPORT => Message::ReadReport { reads: cursor.rest() },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: cursor.rest() },
+            kind::EXPIRY_PROOF => Message::ExpiryProof { body: cursor.rest() },
+            kind::MEMBER_SETTINGS => Message::MemberSettings { body: cursor.rest() },
             kind::FORK => Message::Fork { fork: cursor.u64()?, is_new: read_final_bool(cursor)? },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },
             kind::PUT_ACK => Message::PutAck { id: cursor.u64()?, ok: read_final_bool(cursor)? },

@@ -29,6 +29,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use kvorum_config::settings::Settings;
 use kvorum_config::tls::ClientAuth;
+use kvorum_membership::member_settings::{MemberSettings, SizeLimit};
 use kvorum_node::Node;
 use kvorum_node::cluster::advertised_address::ListenerPorts;
 use kvorum_runtime::lock::{Mutex, RwLock};
@@ -50,10 +51,25 @@ use tls_acceptor::TlsAcceptor;
 /// The threads that reports may leave waiting for a stalled disk.
 const REPORT_THREADS_MAX: usize = 16;
 
+/// The settings that delete data. A policy from CONFIG SET is the cluster's, not this node's own.
+fn member_settings(node: &Node, settings: &Settings) -> MemberSettings {
+    let is_set = |name| settings.set_at_runtime.contains(name);
+    let limit = |name, bytes| SizeLimit { bytes, is_set_at_runtime: is_set(name) };
+    MemberSettings {
+        maxmemory: limit("maxmemory", settings.maxmemory),
+        maxdisk: limit("maxdisk", settings.maxdisk),
+        policy: match is_set("maxmemory-policy") {
+            true => node.limiter.settings.own().policy,
+            false => settings.maxmemory_policy,
+        },
+        remove_lost_after_ms: settings.remove_lost_after.as_millis() as u64,
+    }
+}
+
 /// Passes the runtime settings to the node.
 fn apply_settings(node: &Node, settings: &Settings) {
     node.engine.set_maxmemory(settings.maxmemory);
-    node.limiter.set_data_limits(settings.maxdisk, settings.maxmemory_policy);
+    node.limiter.set_own_settings(member_settings(node, settings), None);
     node.engine.set_fsync(settings.fsync);
     node.cluster.disk.set_timeout(settings.disk_stall_timeout);
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);

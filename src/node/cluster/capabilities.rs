@@ -73,6 +73,10 @@ pub(crate) enum Capability {
     ServedPops = 41,
     /// [Time from a majority](kvorum_membership::majority_time): a skewed clock does not make it yield.
     MajorityTime = 45,
+    /// [Proofs](kvorum_anti_entropy::expiry_proof) that no extension of a TTL is missing.
+    ExpiryProofs = 48,
+    /// The [settings that delete data](kvorum_membership::member_settings).
+    MemberSettings = 49,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -107,6 +111,8 @@ impl Capabilities {
         Capability::RegionHandover,
         Capability::Shards,
         Capability::PeerEviction,
+        Capability::ExpiryProofs,
+        Capability::MemberSettings,
         Capability::ReadReports,
         Capability::BusyReports,
         Capability::MajorityTime,

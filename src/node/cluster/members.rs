@@ -402,8 +402,10 @@ impl Cluster {
     pub(crate) fn update_local_state(&self, engine: &Engine) {
         let me = self.routes.me();
         let mut entry = self.members.entries[usize::from(me)].lock();
-        let was_far_behind =
-            std::mem::replace(&mut entry.is_far_behind, self.unsettled.is_far_behind());
+        // All releases route around a member that says so, whatever its reason.
+        let is_far_behind =
+            self.unsettled.is_far_behind() || self.is_undersized.load(Ordering::Acquire);
+        let was_far_behind = std::mem::replace(&mut entry.is_far_behind, is_far_behind);
         let is_current = self.unsettled.read(PendingSync::is_quorum_eligible)
             && self.config_check.is_compatible()
             && !self.disk.status().has_stepped_down()

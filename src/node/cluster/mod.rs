@@ -24,7 +24,7 @@ pub(super) mod writer_changes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::common::clock;
 use crate::common::options::Options;
@@ -82,6 +82,8 @@ pub struct Cluster {
     /// The seed of key hashes.
     seed: HashSeed,
     pub(super) config_check: ConfigCheck,
+    /// Whether this node yields to others because it is full at a lower `maxmemory` than theirs.
+    pub(super) is_undersized: AtomicBool,
     /// Whether the disks of this node and its peers answer in time.
     pub disk: SharedDiskState,
     advertised: AdvertisedAddresses,
@@ -124,6 +126,7 @@ impl Cluster {
             encryption: options.encryption.clone(),
             seed: node_state.seed(),
             config_check: ConfigCheck::new(nodes.len()),
+            is_undersized: AtomicBool::new(false),
             disk: SharedDiskState::default(),
             advertised: AdvertisedAddresses::new(id, client_address),
             address_changes: AddressChanges::new(moved.clone()),

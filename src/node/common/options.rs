@@ -55,6 +55,4 @@ pub struct Options {
     pub zone: Option<String>,
     /// This node's region. It names that of a cluster which has none yet.
     pub region: Option<String>,
-    /// Milliseconds after which a lost member is removed; 0: only by an operator.
-    pub remove_lost_after_ms: u64,
 }

@@ -6,6 +6,15 @@
 //! never remove anything by their own clocks. The same applies to a hash field, whose removal
 //! deletes the hash if it was the last.
 //!
+//! That delete would also remove a value whose TTL another node has extended. So it waits for the
+//! [guard](super::expiry_guard):
+//!
+//! | expired | deleted once the deadline is behind |
+//! |---|---|
+//! | a key, or a part of it | the proof; until then the key is [held](HeldExpiries) |
+//! | a held key beyond the allowance | W replicas |
+//! | a hash field | W replicas: an extension rewrites the field, which survives a concurrent delete |
+//!
 //! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. The
 //! sweep pauses for as long as it works, and while replicas lag; otherwise a second's worth of
 //! deletes would queue ahead of clients, on its thread and in the streams. A sweep that has fallen
@@ -26,10 +35,13 @@ use kvorum_base::limits::VNODES_MAX;
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::time::{Instant, Ticker, sleep};
 use kvorum_storage::store::expire::ExpireOutcome;
+use kvorum_storage::store::held_expiry::{ExpiryCause, HeldExpiries, held_size};
 use kvorum_storage::store::overflow::due_keys::expiries_recalled_until;
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::entry::Entry;
 use kvorum_value::view::KeyReader;
+
+use super::expiry_guard::{ExpiryGuard, ExpiryHorizon};
 
 /// Interval between sweeps of all vnodes.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,6 +57,12 @@ const ROUNDS_MAX: usize = 64;
 
 /// Delay before a key is revisited that was left to the coordinator or could not be read from disk.
 const RETRY_MS: u64 = 1_000;
+
+/// The same for a key that has just expired, and waits for the peers' replies.
+const RETRY_MS_MIN: u64 = 50;
+
+/// No held key is given up unless W replicas were heard within this time.
+const QUORUM_AGE_MAX_MS: u64 = 10_000;
 
 /// Minimum pause of a sweep. It then works as long as it has paused, up to [`WORK_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -62,6 +80,50 @@ const SWEEP_MAX: Duration = Duration::from_millis(500);
 struct SweepPace {
     started_at: Instant,
     pause_at: Instant,
+}
+
+/// What the sweeps remember of a vnode.
+#[derive(Clone, Copy, Default)]
+struct VnodeSweep {
+    /// Whether the last sweep announced its expiries.
+    is_announced: bool,
+    /// Whether it may have held keys.
+    is_holding: bool,
+}
+
+/// Sorts the expired keys of one round into those that are deleted now and those that wait.
+struct ExpiryTriage {
+    horizon: ExpiryHorizon,
+    /// Whether this node writes the deletes.
+    can_delete: bool,
+    now: UnixMs,
+    /// The keys to delete.
+    keys: Vec<Vec<u8>>,
+    /// How many of them have no proof.
+    unproven: u64,
+    has_held: bool,
+}
+
+impl ExpiryTriage {
+    /// Decides on `key`. `is_excess`: it was held, and there is no room for it. Returns its deadline
+    /// if the whole key has expired.
+    fn add(&mut self, locked: &mut VnodeWrite<'_>, key: &[u8], is_excess: bool) -> Option<UnixMs> {
+        let (cause, deadline) = HeldExpiries(locked).cause_of(key)?;
+        let is_proven = deadline <= self.horizon.proven;
+        let needs_proof = cause != ExpiryCause::Fields && !is_excess;
+        if self.can_delete && (is_proven || !needs_proof && deadline <= self.horizon.quorum) {
+            self.unproven += u64::from(is_excess && !is_proven);
+            self.keys.push(key.to_vec());
+        } else if cause == ExpiryCause::Key && needs_proof && !is_proven {
+            HeldExpiries(locked).hold(key, deadline);
+            self.has_held = true;
+        } else {
+            let waited_ms = self.now.0.saturating_sub(deadline.0).clamp(RETRY_MS_MIN, RETRY_MS);
+            let delay_ms = if self.can_delete && !is_excess { waited_ms } else { RETRY_MS };
+            locked.defer_expiry(key, UnixMs(self.now.0 + delay_ms));
+        }
+        (cause == ExpiryCause::Key).then_some(deadline)
+    }
 }
 
 /// Whether `key` is gone only because all of its hash fields have expired.
@@ -86,11 +148,10 @@ fn notify_collected(
 }
 
 impl Executor {
-    pub(crate) async fn expire_loop(&self) {
+    pub(crate) async fn expire_loop(&self, guard: &ExpiryGuard) {
         let mut batch = self.batch();
         let mut sweeps = Ticker::new(SWEEP_INTERVAL);
-        // Per vnode: whether the last sweep announced its expiries.
-        let mut announced = vec![false; usize::from(VNODES_MAX)];
+        let mut states = vec![VnodeSweep::default(); usize::from(VNODES_MAX)];
         loop {
             sweeps.tick().await;
             self.engine.idle.wait().await;
@@ -98,9 +159,12 @@ impl Executor {
             let (now, mut is_swept) = (batch.now, true);
             let started_at = Instant::now();
             let mut pace = SweepPace { started_at, pause_at: started_at + WORK_MAX };
+            let holding = self.cluster.vnodes().filter(|vnode| states[vnode.index()].is_holding);
+            let share = guard.poll_share_to_keep(holding);
             for vnode in self.cluster.vnodes() {
-                let announced = &mut announced[vnode.index()];
-                self.collect_expired(&mut batch, vnode, announced, &mut pace).await;
+                let state = &mut states[vnode.index()];
+                let held_max = self.review_held(guard, (vnode, state), share, now);
+                self.collect_expired(&mut batch, guard, (vnode, state), held_max, &mut pace).await;
                 is_swept &= !self.engine.store.has_expiry_due(vnode, now);
             }
             if is_swept {
@@ -111,7 +175,7 @@ impl Executor {
                 ));
             }
             if batch.events.is_enabled() {
-                let own = self.cluster.vnodes().filter(|vnode| announced[vnode.index()]);
+                let own = self.cluster.vnodes().filter(|vnode| states[vnode.index()].is_announced);
                 self.pubsub.broadcast_expiry_watermarks(&mut batch, own);
                 self.coordinator.flush(&mut batch);
             }
@@ -120,51 +184,110 @@ impl Executor {
         }
     }
 
-    /// Removes the expired keys of `vnode` if this node coordinates it. Other replicas only requeue
-    /// them, so that a later coordinator finds them.
+    fn can_delete_expired(&self, vnode: VnodeId) -> bool {
+        let routes = &self.cluster.routes;
+        routes.route(vnode).coordinator == Some(routes.me()) && self.engine.log_error().is_none()
+    }
+
+    /// A triage with the evidence that this node has now. A coordinator asks for more.
+    fn begin_triage(&self, guard: &ExpiryGuard, vnode: VnodeId, now: UnixMs) -> ExpiryTriage {
+        let can_delete = self.can_delete_expired(vnode);
+        let horizon = match can_delete {
+            true => guard.horizon(vnode, now),
+            false => guard.watermark_horizon(vnode),
+        };
+        if can_delete && horizon.proven < now {
+            guard.request_proof();
+        }
+        ExpiryTriage { horizon, can_delete, now, keys: Vec::new(), unproven: 0, has_held: false }
+    }
+
+    /// Makes the held keys of `vnode` due that have a proof by now. If it may keep only a `share` of
+    /// the others, returns their greatest size.
+    fn review_held(
+        &self,
+        guard: &ExpiryGuard,
+        (vnode, state): (VnodeId, &mut VnodeSweep),
+        share: f64,
+        now: UnixMs,
+    ) -> Option<usize> {
+        let store = &self.engine.store;
+        if !state.is_holding || store.is_held_by_script(vnode) {
+            return None;
+        }
+        let size = held_size(store, vnode);
+        state.is_holding = size > 0;
+        let ExpiryTriage { horizon, can_delete, .. } = self.begin_triage(guard, vnode, now);
+        store.write(vnode, now, |locked| HeldExpiries(locked).review(horizon.proven));
+        let has_quorum = horizon.quorum.0.saturating_add(QUORUM_AGE_MAX_MS) > now.0;
+        (can_delete && has_quorum && share < 1.0).then_some((size as f64 * share) as usize)
+    }
+
+    /// Removes the expired keys of `vnode` if this node coordinates it, and the held ones beyond
+    /// `held_max` bytes. Other replicas only keep track of them, so that a later coordinator finds
+    /// them.
     async fn collect_expired(
         &self,
         batch: &mut Batch,
-        vnode: VnodeId,
-        announced: &mut bool,
+        guard: &ExpiryGuard,
+        (vnode, state): (VnodeId, &mut VnodeSweep),
+        held_max: Option<usize>,
         pace: &mut SweepPace,
     ) {
+        let VnodeSweep { is_announced: announced, is_holding } = state;
         let (now, actor) = (batch.now, self.engine.actor());
         let later = UnixMs(now.0 + RETRY_MS);
         let announced_until = || expiries_recalled_until(&self.engine.store, [vnode], now);
         for _ in 0..ROUNDS_MAX {
             let coordinates = self.update_expiry_role(batch, vnode, announced);
-            if !self.engine.store.has_expiry_due(vnode, now) {
+            let held_max = held_max.filter(|max| held_size(&self.engine.store, vnode) > *max);
+            if !self.engine.store.has_expiry_due(vnode, now) && held_max.is_none() {
                 if coordinates {
                     self.local.expired_events.raise(vnode, announced_until());
                 }
                 return;
             }
             self.begin_expiry_round(batch, pace).await;
-            let coordinates = self.update_expiry_role(batch, vnode, announced);
-            let is_log_failing =
-                self.engine.log.as_ref().is_some_and(|log| log.write_error().is_some());
-            let (mut seen, events) = (HashSet::new(), &mut batch.events);
-            let announces = *announced;
-            let keys = self.engine.store.write(vnode, now, |locked| {
-                let keys = match events.is_enabled() || self.local.blocked.any() {
-                    true => locked.take_expired_observed(now, KEYS_MAX, |key, at| {
-                        self.local.blocked.signal_expiry(key);
-                        if announces
-                            && seen.insert(key.to_vec())
-                            && self.local.expired_events.should_announce(vnode, key, at)
-                        {
-                            events.on_expired(key);
-                        }
-                    }),
-                    false => locked.take_expired(now, KEYS_MAX),
-                };
-                if !coordinates || is_log_failing {
-                    keys.iter().for_each(|key| locked.defer_expiry(key, later));
-                    return Vec::new();
+            self.update_expiry_role(batch, vnode, announced);
+            let (mut seen, announces) = (HashSet::new(), *announced);
+            let is_observed = batch.events.is_enabled() || self.local.blocked.any();
+            let mut announce = |key: &[u8], at| {
+                if announces
+                    && seen.insert(key.to_vec())
+                    && self.local.expired_events.should_announce(vnode, key, at)
+                {
+                    batch.events.on_expired(key);
                 }
-                keys
+            };
+            let due = self.engine.store.write(vnode, now, |locked| match is_observed {
+                true => locked.take_expired_observed(now, KEYS_MAX, |key, at| {
+                    self.local.blocked.signal_expiry(key);
+                    announce(key, at);
+                }),
+                false => locked.take_expired(now, KEYS_MAX),
             });
+            // Without another replica, no extension can be missing.
+            let is_alone =
+                || self.cluster.routes.is_only_replica(vnode) && self.can_delete_expired(vnode);
+            let (mut keys, mut agreed_now) = (due, now);
+            if held_max.is_some() || !keys.is_empty() && !is_alone() {
+                let mut triage = self.begin_triage(guard, vnode, now);
+                self.engine.store.write(vnode, now, |locked| {
+                    for key in &keys {
+                        triage.add(locked, key, false).into_iter().for_each(|at| announce(key, at));
+                    }
+                    let excess =
+                        held_max.map(|max| HeldExpiries(locked).take_newest(max, KEYS_MAX));
+                    for key in excess.iter().flatten() {
+                        triage.add(locked, key, true).into_iter().for_each(|at| announce(key, at));
+                    }
+                });
+                if triage.unproven > 0 {
+                    guard.record_unproven(triage.unproven);
+                }
+                *is_holding |= triage.has_held;
+                (keys, agreed_now) = (triage.keys, triage.horizon.quorum);
+            }
             if !seen.is_empty() && !self.engine.store.has_expiry_due(vnode, now) {
                 // Send it with the events: the next batch may already see another coordinator.
                 self.local.expired_events.raise(vnode, announced_until());
@@ -177,7 +300,8 @@ impl Executor {
             self.load_expired(batch, vnode, &keys);
             let records = &mut batch.records;
             records.clear();
-            let collected = self.engine.store.write(vnode, now, |locked| {
+            // Fields that have expired only by this node's clock stay.
+            let collected = self.engine.store.write(vnode, agreed_now, |locked| {
                 let mut removed = 0;
                 for key in &keys {
                     if records.bytes.len() > RECORDS_SIZE_MAX {

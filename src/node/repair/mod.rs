@@ -8,6 +8,7 @@ pub mod data_loss;
 pub(super) mod exchange;
 mod exchange_mailbox;
 pub(super) mod expiry;
+pub(super) mod expiry_guard;
 pub(crate) mod gc_watermark;
 pub(super) mod handoff;
 mod held_entries;
@@ -36,6 +37,7 @@ use super::request::Executor;
 
 use exchange::ExchangeService;
 use exchange_mailbox::ExchangeMailboxes;
+use expiry_guard::ExpiryGuard;
 use gc_watermark::GcService;
 use handoff::HandoffService;
 use pending_sync::PendingSyncDriver;
@@ -58,6 +60,8 @@ pub struct RepairService {
     resends: SharedResendState,
     /// Hinted handoff.
     pub hints: Arc<HandoffService>,
+    /// Decides which expired keys may be deleted.
+    pub expiry: Arc<ExpiryGuard>,
     /// Tombstone GC.
     pub gc: Arc<GcService>,
     /// Serve vnodes whose log lost records although no replica can restore them.
@@ -94,7 +98,9 @@ impl RepairService {
         let barriers = Arc::new(StreamBarriers::new(executor));
         let exchanges =
             ExchangeService::new(executor, &pending_sync, &gc, &barriers, mailboxes, options);
+        let hints = Arc::new(HandoffService::new(executor, options.hints_max));
         RepairService {
+            expiry: Arc::new(ExpiryGuard::new(executor, &pending_sync, &hints)),
             engine: executor.engine.clone(),
             cluster: cluster.clone(),
             replication: executor.replication.clone(),
@@ -105,7 +111,7 @@ impl RepairService {
             barriers,
             check_replies: Default::default(),
             resends: SharedResendState::default(),
-            hints: Arc::new(HandoffService::new(executor, options.hints_max)),
+            hints,
             gc,
             accept_damage: options.accept_damage,
             is_recording_absence: AtomicBool::new(false),

@@ -130,7 +130,10 @@ impl TxnResender {
         let vnodes = mem::take(&mut self.vnodes_to_compare);
         if !vnodes.is_empty() {
             let node = self.repair.cluster.routes.node(self.peer);
-            self.repair.pending_sync.update(|pending, out| pending.on_resent(node, &vnodes, out));
+            // The keys of these old transactions may have been removed since.
+            self.repair
+                .pending_sync
+                .update(|pending, out| pending.compare_in_background(node, &vnodes, out));
         }
     }
 

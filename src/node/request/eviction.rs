@@ -106,7 +106,7 @@ impl Scheduler {
         let shared = store.has_eviction_limit().then(|| self.cluster.vnodes_of_full_peers());
         let is_shared = |vnode: &VnodeId| shared.as_ref().is_some_and(|all| all.contains(vnode));
         let vnodes = self.cluster.vnodes().filter(is_shared);
-        let vnodes: Vec<VnodeId> = vnodes.filter(|&vnode| self.evicts_from(vnode)).collect();
+        let vnodes: Vec<VnodeId> = vnodes.filter(|&vnode| self.can_evict_from(vnode)).collect();
         let keys = vnodes.iter().map(|&vnode| store.counts(vnode).live).sum();
         let key_count = self.peer_quota.lock().poll_excess(&vnodes, keys);
         (key_count > 0).then_some(PeerExcess { vnodes, key_count })
@@ -166,11 +166,25 @@ impl Scheduler {
             && routes.is_serving(vnode, routes.me())
     }
 
+    /// Whether this node has links to W replicas of `vnode`, counting itself. Otherwise the others
+    /// may be using and changing the keys without it.
+    pub(crate) fn reaches_write_quorum(&self, vnode: VnodeId) -> bool {
+        let routes = &self.cluster.routes;
+        let replicas = routes.replicas(vnode);
+        let linked = replicas.iter().filter(|&&peer| routes.reachability(peer).is_linked());
+        linked.count() >= replicas.len().min(self.cluster.strictest_at(vnode).w_min().into())
+    }
+
+    fn can_evict_from(&self, vnode: VnodeId) -> bool {
+        self.evicts_from(vnode) && (self.local.role.is_group() || self.reaches_write_quorum(vnode))
+    }
+
     fn next_victim(&self, batch: &mut Batch, policy_of: PolicyLookup<'_>) -> Option<Victim> {
         if let Some(victim) = self.victims.lock().pop() {
             return Some(victim);
         }
-        let mut vnodes = self.cluster.vnodes().filter(|&vnode| self.evicts_from(vnode)).peekable();
+        let mut vnodes =
+            self.cluster.vnodes().filter(|&vnode| self.can_evict_from(vnode)).peekable();
         if vnodes.peek().is_none() {
             self.engine.store.pause_eviction();
             return None;
@@ -186,7 +200,7 @@ impl Scheduler {
     /// Deletes a victim and replicates the delete. Returns `false` if it was spared.
     fn evict_victim(&self, batch: &mut Batch, victim: Victim, policy_of: PolicyLookup<'_>) -> bool {
         let (store, vnode) = (&self.engine.store, victim.vnode);
-        if !self.evicts_from(vnode) || store.is_held_by_script(vnode) {
+        if !self.can_evict_from(vnode) || store.is_held_by_script(vnode) {
             return false;
         }
         let attempt = |batch: &mut Batch| {

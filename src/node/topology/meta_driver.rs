@@ -104,8 +104,6 @@ pub(crate) struct MetaDriver {
     receiver: Mutex<Option<mpsc::Receiver<MetaEvent>>>,
     /// The configured contract, regardless of the number of members.
     contract: Contract,
-    /// Milliseconds after which a lost member is removed; 0: never.
-    remove_lost_after_ms: u64,
     /// This node's region and zone, if configured.
     region: Option<String>,
     zone: Option<String>,
@@ -117,7 +115,6 @@ pub(crate) struct MetaDriver {
 impl MetaDriver {
     pub(crate) fn new(
         contract: Contract,
-        remove_lost_after_ms: u64,
         (region, zone): (Option<String>, Option<String>),
     ) -> MetaDriver {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
@@ -127,7 +124,6 @@ impl MetaDriver {
             events,
             receiver,
             contract,
-            remove_lost_after_ms,
             region,
             zone,
             supports_meta,
@@ -548,7 +544,7 @@ impl TopologyService {
         unreachable: &UnreachableMembers,
         now: MonotonicMs,
     ) -> Option<TopologyOp> {
-        let after_ms = self.meta.remove_lost_after_ms;
+        let after_ms = self.limiter.settings.remove_lost_after_ms();
         if after_ms == 0 || group.leader() != Some(self.cluster.id()) {
             return None;
         }

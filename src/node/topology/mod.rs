@@ -62,11 +62,7 @@ impl TopologyService {
             repair: repair.clone(),
             regions: regions.clone(),
             limiter: limiter.clone(),
-            meta: meta_driver::MetaDriver::new(
-                options.contract,
-                options.remove_lost_after_ms,
-                (options.region, options.zone),
-            ),
+            meta: meta_driver::MetaDriver::new(options.contract, (options.region, options.zone)),
             prefix_search: Default::default(),
             users: Default::default(),
             apply_lock: Default::default(),

@@ -50,3 +50,5 @@ pub(super) const OPEN_SESSION: u8 = 47;
 pub(super) const SESSION_FWD: u8 = 48;
 pub(super) const PINNED_ARGUMENT: u8 = 49;
 pub(super) const POP: u8 = 50;
+pub(super) const EXPIRY_PROOF: u8 = 58;
+pub(super) const MEMBER_SETTINGS: u8 = 59;

@@ -112,6 +112,8 @@ impl OwnedTestMessage {
             kind::REGION => Message::Region { body: bytes },
             kind::READ_REPORT => Message::ReadReport { reads: bytes },
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
+            kind::EXPIRY_PROOF => Message::ExpiryProof { body: bytes },
+            kind::MEMBER_SETTINGS => Message::MemberSettings { body: bytes },
             kind::FORK => Message::Fork { fork: id, is_new: a & 1 == 1 },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },
             other => panic!("no sample for message kind {other}"),

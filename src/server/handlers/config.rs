@@ -28,6 +28,7 @@ use super::persistence::SNAPSHOT_DIR;
 use crate::Server;
 use crate::fd_limit;
 use crate::identity::ServerIdentity;
+use crate::member_settings;
 use crate::session::Session;
 
 /// Runs one of CONFIG's subcommands.
@@ -73,10 +74,11 @@ pub(crate) fn run(
     }
 }
 
-/// This node's settings, with the one that CONFIG SET on another node may have changed.
+/// This node's settings, with those that CONFIG SET on another node may have changed.
 fn current_settings(server: &Server) -> Settings {
     let notify_keyspace_events = server.node.pubsub.notify_classes();
-    Settings { notify_keyspace_events, ..(*server.settings()).clone() }
+    let maxmemory_policy = server.node.limiter.settings.configured_policy();
+    Settings { notify_keyspace_events, maxmemory_policy, ..(*server.settings()).clone() }
 }
 
 /// Writes the settings that CONFIG SET has set into the configuration file.
@@ -256,6 +258,10 @@ fn set(server: &Server, pairs: &[&[u8]]) -> Result<(), Vec<u8>> {
     // Validated on a copy, so this cannot fail. A concurrent CONFIG SET keeps its changes.
     server.update_settings(|next| {
         let _ = apply(&changes, next);
+        if changes.iter().any(|(parameter, _, _)| parameter.name == "maxmemory-policy") {
+            let own = member_settings(&server.node, next);
+            server.node.limiter.set_own_settings(own, Some(next.maxmemory_policy));
+        }
     });
     Ok(())
 }

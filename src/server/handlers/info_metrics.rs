@@ -173,6 +173,12 @@ fn add_replication(server: &Server, set: &mut MetricSet) {
     set.gauge("overdue_tombstones", "Tombstones whose garbage collection is overdue.", keys);
     let age = Duration::from_millis(age_ms);
     set.gauge("overdue_tombstones_age_seconds", "Age of the oldest of them.", age);
+    let help = "Expired keys that wait, because a member may have extended their TTLs.";
+    set.gauge("expired_keys_waiting_bytes", help, node.repair.expiry.held_size());
+    let differences = node.limiter.settings.differences();
+    let own = differences.iter().filter(|difference| difference.node == node.cluster.id());
+    let help = "Settings that can delete data, and in which this node differs from the others.";
+    set.gauge("differing_settings", help, own.count());
 }
 
 fn add_topology(node: &Node, set: &mut MetricSet) {

@@ -172,7 +172,7 @@ fn stats(server: &Server) -> RespValue {
         ("unsettled", RespValue::array(node.cluster.unsettled_vnodes().map(|one| integer(one.0)))),
         ("metrics", RespValue::Map(metrics.collect())),
         ("vnode-keys", RespValue::Map(vnode_keys)),
-        ("maxmemory-policy", RespValue::bulk(server.settings().maxmemory_policy.name())),
+        ("maxmemory-policy", RespValue::bulk(server.node.engine.eviction_policy().name())),
     ])
 }
 

@@ -6,8 +6,10 @@
 mod blocking_pops;
 mod clocks;
 mod data_loss;
+mod differing_settings;
 mod disk_stalls;
 mod early_replies;
+mod expiry_deletes;
 mod failover;
 mod hints;
 mod keys_on_disk;

@@ -48,6 +48,7 @@ use kvorum_value::plain_string::PlainString;
 use super::Store;
 use super::accounting::decoded;
 use super::block::{Block, Encoding};
+use super::held_expiry::HeldKeys;
 use super::table::PREFETCH_BATCH;
 use super::vnode_read::{VnodeRead, first_expiry_of, is_alive, last_written};
 use super::vnode_write::{LoggableRecord, VnodeWrite};
@@ -78,6 +79,8 @@ pub(super) struct VnodeGc {
     purging: BTreeMap<u64, Vec<u64>>,
     /// Hashes of fully expired keys, by the time slice of their expiry.
     expired: BTreeMap<u64, Vec<u64>>,
+    /// Expired keys that have waited too long for the watermark, but may not be deleted yet.
+    pub(super) held: HeldKeys,
     /// Keys that the author watermarks did not cover, by the actor that they wait for. `None`: they
     /// wait for the common watermark.
     uncovered: BTreeMap<Option<Actor>, UncoveredKeys>,
@@ -215,7 +218,7 @@ impl VnodeGc {
     /// uses up one of `budget`.
     pub(super) fn expired_hashes(&self, now: UnixMs, budget: &mut usize) -> Vec<u64> {
         let due = self.expired.range(..=now.0 / SLICE_MS.get()).flat_map(|(_, hashes)| hashes);
-        let mut hashes: Vec<u64> = due.copied().take(*budget).collect();
+        let mut hashes: Vec<u64> = due.copied().chain(self.held.hashes()).take(*budget).collect();
         *budget -= hashes.len();
         hashes.sort_unstable();
         hashes.dedup();
@@ -224,7 +227,7 @@ impl VnodeGc {
 
     /// Whether expired keys wait for the GC watermark.
     pub(super) fn has_expired_keys(&self) -> bool {
-        !self.expired.is_empty()
+        !self.expired.is_empty() || self.held.len() > 0
     }
 
     /// Since when the oldest key has been waiting for the watermark.
@@ -232,6 +235,7 @@ impl VnodeGc {
         let firsts =
             [&self.purging, &self.tombstones, &self.expired].map(BTreeMap::first_key_value);
         let listed = firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS.get()));
+        let listed = listed.chain(self.held.waits_since());
         listed.chain(self.uncovered.values().map(|keys| keys.oldest.ms())).min()
     }
 
@@ -308,7 +312,7 @@ impl VnodeWrite<'_> {
     /// Makes the keys that were left to the watermark and may expire after `since` due again.
     pub fn reindex_expired(&mut self, since: UnixMs) {
         let recalled = self.vnode.gc.expired.split_off(&(since.0 / SLICE_MS.get()));
-        for hash in recalled.into_values().flatten() {
+        for hash in recalled.into_values().flatten().chain(self.vnode.gc.held.take_after(since)) {
             self.vnode.expiry_index.add(hash, UnixMs(0), self.now);
         }
     }
@@ -557,10 +561,10 @@ impl Store {
     /// repeatedly counts more than once.
     pub fn gc_backlog(&self, vnode: VnodeId) -> usize {
         let state = self.state(vnode);
-        let VnodeGc { tombstones, purging, expired, uncovered, .. } = &state.gc;
+        let VnodeGc { tombstones, purging, expired, held, uncovered, .. } = &state.gc;
         let listed =
             [tombstones, purging, expired].into_iter().flat_map(BTreeMap::values).map(Vec::len);
-        listed.chain(uncovered.values().map(|keys| keys.hashes.len())).sum()
+        listed.chain(uncovered.values().map(|keys| keys.hashes.len())).sum::<usize>() + held.len()
     }
 
     /// Since when tombstones or expired keys have been waiting for a vnode's watermark; `None` if

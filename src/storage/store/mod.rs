@@ -58,6 +58,7 @@ mod fast_path;
 pub(crate) mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
+pub mod held_expiry;
 pub mod key_counts;
 pub(crate) mod large_change;
 pub(crate) mod largest_keys;

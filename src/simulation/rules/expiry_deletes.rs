@@ -1,0 +1,188 @@
+//! No node deletes an expired key whose TTL others may have extended, and such keys stay bounded.
+
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::filler::noise;
+use crate::support::poll::until;
+
+use super::memory_limits::info_field;
+use super::{EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, run, run_each, settle, start};
+
+/// Longer than the TTLs here, and the ten seconds that an expired key waits for the watermark.
+const PAST_EXPIRY: Duration = Duration::from_secs(35);
+
+const KEYS: usize = 16;
+
+/// Writes keys and fields that expire in 15 seconds.
+fn write_expiring(cluster: &Cluster) {
+    for words in [
+        "SET kept:# v EX 15",
+        "SADD longer:# a b",
+        "EXPIRE longer:# 15",
+        "HSET fields:# f v",
+        "HINCRBY fields:# n 5",
+        "HEXPIRE fields:# 15 FIELDS 2 f n",
+        "SET gone:# v EX 15",
+    ] {
+        run_each(cluster, 1, 0..KEYS, words);
+    }
+    await_equal(cluster);
+}
+
+fn extend(cluster: &Cluster, node: usize) {
+    for words in ["PERSIST kept:#", "EXPIRE longer:# 9000", "HPERSIST fields:# FIELDS 2 f n"] {
+        run_each(cluster, node, 0..KEYS, words);
+    }
+}
+
+fn heal_and_assert_extended(cluster: &Cluster) {
+    cluster.heal();
+    settle();
+    await_equal(cluster);
+    for nth in 0..KEYS {
+        for (words, expected) in [
+            ("GET kept:#", Value::bulk("v")),
+            ("SCARD longer:#", Value::Integer(2)),
+            ("HGET fields:# f", Value::bulk("v")),
+            ("HGET fields:# n", Value::bulk("5")),
+            ("EXISTS gone:#", Value::Integer(0)),
+        ] {
+            let words = words.replace('#', &nth.to_string());
+            assert_eq!(run(cluster, 1, &words), expected, "{words}");
+        }
+    }
+    until("the keys that have expired are freed", WITHIN, || {
+        let stored = [1, 2, 3].map(|node| info_field(cluster, node, "hot_keys"));
+        if stored.iter().all(|&count| count <= 3 * KEYS) {
+            Ok(())
+        } else {
+            Err(format!("{stored:?}"))
+        }
+    });
+}
+
+fn check_extensions_survive(cluster: &Cluster, cut_off: &[usize], others: &[usize]) {
+    write_expiring(cluster);
+    cluster.partition(cut_off, others);
+    extend(cluster, others[0]);
+    thread::sleep(PAST_EXPIRY);
+    heal_and_assert_extended(cluster);
+}
+
+fn two_regions() -> Cluster {
+    let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+    Cluster::with(options.args(&format!("--vnodes {VNODES} --home any --exchange-interval 0")))
+}
+
+#[test]
+fn node_that_is_cut_off_deletes_no_extended_key() {
+    simulate(|| {
+        check_extensions_survive(&start(3, QUORUM, ""), &[3], &[1, 2]);
+        check_extensions_survive(&start(3, EVENTUAL, ""), &[1], &[2, 3]);
+    });
+}
+
+#[test]
+fn majority_deletes_no_key_that_one_node_has_extended_at_w_1() {
+    simulate(|| check_extensions_survive(&start(3, (3, 1, 1), ""), &[1, 2], &[3]));
+}
+
+#[test]
+fn two_replicas_delete_no_key_that_the_third_has_extended_with_a_fallback() {
+    simulate(|| check_extensions_survive(&start(5, EVENTUAL, ""), &[1, 2], &[3, 4, 5]));
+}
+
+#[test]
+fn region_deletes_no_key_that_another_has_extended() {
+    simulate(|| check_extensions_survive(&two_regions(), &[1, 2, 3], &[4, 5, 6]));
+}
+
+/// Writes 100 keys a second that live for one, for three minutes, and returns the most that any of
+/// `nodes` has stored. Each takes about 500 bytes, so about 2,000 may wait for a proof.
+fn most_stored_under_load(cluster: &Cluster, nodes: &[usize]) -> usize {
+    run(cluster, 1, "SET ready 1");
+    let (mut client, mut most) = (cluster.client(1), 0);
+    for second in 0..180 {
+        let set = |nth| {
+            let key = format!("key:{second}:{nth}").into();
+            vec![b"SET".to_vec(), key, noise(nth, 400), b"EX".into(), b"1".into()]
+        };
+        let replies = client.pipeline((0..100).map(set)).expect("replies");
+        assert!(replies.iter().all(|reply| *reply == Value::ok()), "{replies:?}");
+        thread::sleep(Duration::from_secs(1));
+        most =
+            nodes.iter().map(|&node| info_field(cluster, node, "hot_keys")).fold(most, usize::max);
+    }
+    most
+}
+
+#[test]
+fn expired_keys_are_deleted_with_a_proof_while_one_member_is_away() {
+    simulate(|| {
+        for (nodes, level) in [(3, QUORUM), (5, EVENTUAL)] {
+            let cluster = &mut start(nodes, level, "");
+            cluster.kill(3);
+            let most = most_stored_under_load(cluster, &[1, 2]);
+            assert!(most < 2_000, "{most} keys on {nodes} nodes");
+            assert_eq!(info_field(cluster, 1, "expired_keys_unproven"), 0);
+        }
+    });
+}
+
+/// The extended keys expire after many of the others, but were written before them.
+fn check_bounded_without_a_proof(cluster: &Cluster, near: &[usize], away: &[usize]) {
+    run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 90");
+    await_equal(cluster);
+    cluster.partition(near, away);
+    run_each(cluster, away[0], 0..KEYS, "PERSIST kept:#");
+    let most = most_stored_under_load(cluster, near);
+    assert!((2_500..5_000).contains(&most), "{most} keys");
+    assert!(info_field(cluster, 1, "expired_keys_unproven") > 10_000);
+    let problems = run(cluster, 2, "KV.DIAGNOSE").text();
+    assert!(problems.contains("n1 deletes expired keys"), "{problems}");
+    cluster.heal();
+    settle();
+    await_equal(cluster);
+    for nth in 0..KEYS {
+        assert_eq!(run(cluster, 1, &format!("GET kept:{nth}")), Value::bulk("v"));
+    }
+}
+
+#[test]
+fn expired_keys_stay_bounded_while_a_member_is_away_at_w_1() {
+    simulate(|| check_bounded_without_a_proof(&start(3, (3, 1, 1), ""), &[1, 2], &[3]));
+}
+
+#[test]
+fn expired_keys_stay_bounded_while_a_region_is_away() {
+    simulate(|| check_bounded_without_a_proof(&two_regions(), &[1, 2, 3], &[4, 5, 6]));
+}
+
+#[test]
+fn keys_and_fields_are_announced_once_and_in_time_without_a_proof() {
+    simulate(|| {
+        let cluster = &two_regions();
+        cluster.partition(&[1, 2, 3], &[4, 5, 6]);
+        settle();
+        run(cluster, 1, "CONFIG SET notify-keyspace-events Exh");
+        for words in ["SET key v EX 2", "HSET hash f v g w", "HEXPIRE hash 3 FIELDS 1 f"] {
+            run(cluster, 1, words);
+        }
+        let mut listener = cluster.client(2);
+        listener.run("PSUBSCRIBE __keyevent@0__:*expired").expect("a reply");
+        thread::sleep(Duration::from_secs(4));
+        run(cluster, 1, "PUBLISH __keyevent@0__:expired first");
+        thread::sleep(PAST_EXPIRY);
+        cluster.heal();
+        settle();
+        run(cluster, 1, "PUBLISH __keyevent@0__:expired second");
+        for expected in ["key", "hash", "first", "second"] {
+            let Value::Array(event) = listener.receive().expect("an event") else { panic!() };
+            assert_eq!(event.last(), Some(&Value::bulk(expected)));
+        }
+    });
+}
