@@ -262,8 +262,8 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is off"
           description: >-
-            The node avoids coordinating requests, and keys may expire early or late. Check its time
-            synchronization.
+            The node uses the time of the other clocks. If most clocks go wrong, keys expire early or
+            late. Check its time synchronization.
 
       - alert: KvorumCertificateExpiring
         expr: kvorum_tls_certificate_expires_in_seconds < 14 * 86400

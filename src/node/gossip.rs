@@ -235,6 +235,7 @@ impl Node {
                 self.cluster.time.set_source(source, now, self.cluster.monotonic_at(now));
                 let horizon = promise_horizon(clock::now()).ms();
                 self.engine.store.withdraw_time_above(horizon);
+                self.engine.store.detect_future_dots(clock::now());
                 self.pubsub.expired_events.withdraw_above(horizon);
             }
             Effect::ResumedAfterPause { ms } => self.on_process_pause(ms),

@@ -207,6 +207,7 @@ impl GcService {
             sleep(POLL_INTERVAL).await;
             self.engine.idle.wait().await;
             self.review_promises(&mut self.watermarks.lock());
+            self.engine.store.detect_future_dots(clock::now());
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }

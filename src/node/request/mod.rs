@@ -42,6 +42,7 @@ pub(super) mod shard;
 pub mod slot_keys;
 mod slowlog;
 mod store_role;
+mod ttl_renewal;
 pub mod txn;
 mod waitaof;
 mod write;

@@ -17,6 +17,7 @@ use kvorum_command::spec::fast_path::FastPath;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_resp::reply::Reply;
+use kvorum_storage::store::Store;
 use kvorum_storage::store::off_lock_write::KeySnapshot;
 use kvorum_storage::store::txn::{TxnGuard, stage_changes};
 use kvorum_storage::store::vnode_write::VnodeWrite;
@@ -25,12 +26,14 @@ use kvorum_value::entry::Entry;
 
 use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
+use super::ttl_renewal::renew_ttls;
 
 const NEEDS_HOME_ERROR: &str = "ERR blocking pops and XREADGROUP need a keyspace whose HOME is one \
     region: with HOME any, each region would deliver the same element";
 
 /// What write commands need while their vnodes are locked.
 pub(super) struct WriteContext<'b> {
+    store: &'b Store,
     blocked: &'b BlockedClients,
     expired_events: &'b ExpiredEvents,
     pub(super) actor: Actor,
@@ -96,6 +99,9 @@ impl WriteContext<'_> {
         }
         let (mark, mut call) = (out.bytes.len(), Invocation::new(spec, args, now, random.u64(..)));
         call.run(keys, out);
+        if let Some(dots_at) = self.store.future_dots_at() {
+            renew_ttls(keys, &mut call.mutations, dots_at);
+        }
         let needs_load = |(key, change, _): &&KeyMutation<'_>| keys.needs_load(key, change);
         if unlikely!(keys.has_missing() || call.mutations.iter().any(|one| needs_load(&one))) {
             out.bytes.truncate(mark);
@@ -333,6 +339,7 @@ impl LocalExecutor {
     ) -> WriteContext<'b> {
         let has_peers = self.role.has_peers();
         WriteContext {
+            store: &self.engine.store,
             blocked: &self.blocked,
             expired_events: &self.expired_events,
             actor: self.engine.actor(),

@@ -206,7 +206,7 @@ fn add_members(node: &Node, set: &mut MetricSet) {
     let statuses = node.member_statuses();
     let own = statuses.iter().find(|status| status.is_me);
     let is_skewed = own.is_some_and(|own| own.is_clock_skewed);
-    set.gauge("clock_skewed", "1 if this node's clock is far from the members' median.", is_skewed);
+    set.gauge("clock_skewed", "1 if this node's clock is far from the members' time.", is_skewed);
     let help = "Age of the region's oldest write that no other region has.";
     let family = set.family("region_lag_seconds", Gauge, help);
     for region in node.region_statuses(&statuses) {

@@ -51,12 +51,35 @@ fn assert_lock_works(cluster: &Cluster, nodes: &[usize]) {
     assert!(began.elapsed() >= Duration::from_millis(2_990), "{:?}", began.elapsed());
 }
 
-/// Asserts that dots are not from the future: an element with such a dot would outlive its key.
+/// The first field `time-ms` in a report.
+fn find_time_ms(report: &Value) -> Option<i64> {
+    let Value::Array(items) = report else { return None };
+    let field = items.windows(2).find_map(|pair| match pair {
+        [name, Value::Integer(time_ms)] if *name == Value::bulk("time-ms") => Some(*time_ms),
+        _ => None,
+    });
+    field.or_else(|| items.iter().find_map(find_time_ms))
+}
+
+/// Asserts that a new write is dated now.
 fn assert_dots_are_current(cluster: &Cluster, node: usize) {
-    for words in ["SADD tags a", "EXPIRE tags 2", "SADD tags b"] {
-        assert_eq!(run(cluster, node, words), Value::Integer(1), "{words}");
+    run(cluster, node, "SET dated 1");
+    let report = run(cluster, node, "KV.REPORT KEY dated");
+    let dot_s = find_time_ms(&report).expect("a sibling") / 1_000;
+    assert!(dot_s.abs_diff(time_s(cluster, node)) <= 2, "{report:?}");
+}
+
+/// Asserts that elements which are added after a TTL end with it.
+fn assert_collections_expire(cluster: &Cluster) {
+    for words in ["SADD tags a", "EXPIRE tags 2", "SADD tags b", "RPUSH log a", "EXPIRE log 2"] {
+        assert_eq!(run(cluster, 1, words), Value::Integer(1), "{words}");
     }
-    await_gone(cluster, node, "tags");
+    assert_eq!(
+        run(cluster, 2, "EVAL return(redis.call('RPUSH',KEYS[1],'b')) 1 log"),
+        Value::Integer(2)
+    );
+    await_gone(cluster, 1, "tags");
+    await_gone(cluster, 1, "log");
 }
 
 fn start_with_session(contract: (usize, usize, usize)) -> Cluster {
@@ -203,6 +226,7 @@ fn jump_and_return(cluster: &Cluster, nodes: &[usize]) {
 fn assert_works_after_jump(cluster: &Cluster) {
     await_equal(cluster);
     assert_lock_works(cluster, &ALL);
+    assert_collections_expire(cluster);
     fill_vnodes(cluster);
     churn(cluster, 1);
     await_equal(cluster);

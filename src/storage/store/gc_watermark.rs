@@ -61,6 +61,9 @@ pub(crate) const SLICE_MS: Threshold<u64> = Threshold { product: 1_024, tests: 1
 /// replica may be unreachable.
 pub(super) const WATERMARK_TIMEOUT_MS: u64 = 10_000;
 
+/// Right clocks differ by less than this.
+const CLOCK_MARGIN_MS: u64 = 1_000;
+
 /// Keys checked per lock acquisition.
 pub(crate) const CHECKS_PER_LOCK: usize = 512;
 
@@ -498,6 +501,21 @@ impl Store {
         if self.clamp_now(horizon) > horizon {
             self.promised_ms.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Records whether dots are ahead of `now` by more than right clocks differ.
+    pub fn detect_future_dots(&self, now: UnixMs) {
+        let latest_ms = self.ceiling().ms().0;
+        let is_future = latest_ms > now.0 + CLOCK_MARGIN_MS;
+        let future_ms = if is_future { latest_ms + CLOCK_MARGIN_MS } else { 0 };
+        self.future_dots_ms.store(future_ms, Ordering::Relaxed);
+    }
+
+    /// A time that new dots do not exceed, if they were [found](Self::detect_future_dots) to be in
+    /// the future.
+    #[inline]
+    pub fn future_dots_at(&self) -> Option<UnixMs> {
+        Some(UnixMs(self.future_dots_ms.load(Ordering::Relaxed))).filter(|at| at.0 != 0)
     }
 
     /// Gives all later writes timestamps above `to`.

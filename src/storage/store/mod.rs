@@ -174,6 +174,8 @@ pub struct Store {
     /// The promised time, in milliseconds: no new write gets a timestamp up to it, and keys that
     /// expired by then stay expired.
     promised_ms: AtomicU64,
+    /// The time of the latest dots, in milliseconds, if that is in the future; otherwise 0.
+    future_dots_ms: AtomicU64,
     has_all_members: AtomicBool,
     /// Whether this node is the only one in the cluster: see [`single_node`].
     is_single_node: AtomicBool,
@@ -522,6 +524,7 @@ impl Store {
             map: VnodeTables::new(vnodes),
             vnodes: (0..vnodes).map(|_| Mutex::default()).collect(),
             promised_ms: AtomicU64::new(0),
+            future_dots_ms: AtomicU64::new(0),
             has_all_members: AtomicBool::new(false),
             is_single_node: AtomicBool::new(false),
             published: (0..vnodes).map(|_| PublishedState::default()).collect(),

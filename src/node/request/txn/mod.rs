@@ -878,6 +878,9 @@ impl TxnExecutor<'_, '_> {
             let mut call = Invocation::new(spec, args, self.now, random);
             call.is_in_script = self.is_in_script;
             call.run(if records_misses { &counted } else { &*self.txn }, out);
+            if let Some(dots_at) = self.executor.engine.store.future_dots_at() {
+                super::ttl_renewal::renew_ttls(&*self.txn, &mut call.mutations, dots_at);
+            }
             let absent = counted.missing();
             let unlocked = self.txn.unlocked_reads();
             if unlikely!(!unlocked.is_empty()) {
