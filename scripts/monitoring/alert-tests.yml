@@ -197,6 +197,26 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumFilesDamaged
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_damaged_files{instance="bad"}', values: 1x60}
+      - {series: 'kvorum_damaged_files{instance="good"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumFilesDamaged",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
+  - name: KvorumForeignDirectory
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_member_foreign{instance="a",member="bad"}', values: 1x60}
+      - {series: 'kvorum_member_foreign{instance="a",member="good"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (member) (ALERTS{alertname="KvorumForeignDirectory",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{member="bad"}', value: 1}]
+
   - name: KvorumMemoryNearlyFull
     interval: 1m
     input_series:

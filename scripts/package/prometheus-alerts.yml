@@ -179,6 +179,24 @@ groups:
           description: >-
             No replica has restored them. Bring back their other replicas, or see docs/recovery.md.
 
+      - alert: KvorumFilesDamaged
+        expr: kvorum_damaged_files > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found files missing or damaged"
+          description: >-
+            Its peers restore what they have, and `kvorum status` names the files. Check its disk,
+            and that nothing removes files from its data directory.
+
+      - alert: KvorumForeignDirectory
+        expr: max by (job, member) (kvorum_member_foreign) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The data directory of {{ $labels.member }} shares no history with the others"
+          description: >-
+            The node stays apart. Check which volumes are mounted, and follow `kvorum status`.
+
       - alert: KvorumMemoryNearlyFull
         expr: >-
           kvorum_memory_used_bytes / (kvorum_memory_limit_bytes > 0) > 0.9 and

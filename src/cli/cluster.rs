@@ -57,6 +57,10 @@ Without --forever it only shows what would remain. Name all unreachable members,
 
 Data loss: writes that only the lost members had are gone, as are keys whose replicas were all on them. If they are only behind a network partition, they keep running until they reach the others, and the writes that they accepted meanwhile are then lost. So stop them first, wherever they may still run. A node that returns is rejected: let it join again with an empty data directory and a new --node-id.";
 
+const MERGE_HELP: &str = "A node whose data directory shares no history with the others stays apart: the directory may be of a test cluster with the same name and secret. If it is this cluster's, because all nodes have run without their volumes, this command lets the node link.
+
+It cannot be undone. The keys of both sides are merged, and newer values replace older ones. The users and the keyspaces of the side with more changes prevail. A keyspace of level linear stops until kvorum cluster recover continues it from the newest log of either side. Take a backup first.";
+
 /// The command-line definition of `kvorum cluster`.
 pub(crate) fn cluster_command() -> Command {
     let changes = || {
@@ -104,6 +108,12 @@ pub(crate) fn cluster_command() -> Command {
                         "Really abandon them. Without this flag, only show what would remain",
                     ),
                 ),
+        )
+        .subcommand(
+            Command::new("merge")
+                .about("Merge the data of a node whose directory shares no history with the others")
+                .after_help(MERGE_HELP)
+                .arg(changes().num_args(1).value_name("NODE").help("That node, such as n3")),
         )
         .subcommand(recover_command())
         .subcommand(

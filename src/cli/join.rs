@@ -25,6 +25,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_base::id::NodeId;
 use kvorum_base::wire::{Cursor, WireError};
 use kvorum_config::error::SetupError;
 use kvorum_config::members::{address_text, member_text};
@@ -41,6 +42,7 @@ use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::thread;
 use kvorum_runtime::time::{Instant, sleep};
 use kvorum_runtime::{info, warn};
+use kvorum_storage::node_state::directory_record::owner_of;
 use kvorum_storage::node_state::{self, decommission};
 
 use super::client::{Client, REQUIRES_TLS};
@@ -68,8 +70,10 @@ pub(crate) fn join(
 ) -> io::Result<()> {
     let Some(hosts) = &settings.join else { return Ok(()) };
     let dir = &settings.data_dir;
-    if settings.rejoin && has_left(settings)? {
-        let aside = decommission::path_aside(dir, settings.node)?;
+    // That this node is no member says nothing about the directory of another.
+    let owner = owner_of(dir)?.unwrap_or(settings.node);
+    if settings.rejoin && has_left(settings, owner)? {
+        let aside = decommission::path_aside(dir, owner)?;
         match &aside {
             Some(path) => warn!(
                 ?path,
@@ -138,14 +142,14 @@ impl RefusalTimer {
     }
 }
 
-/// Whether this node's last known state says that it was removed from the cluster.
-fn has_left(settings: &Settings) -> io::Result<bool> {
+/// Whether the data directory says that its `owner` was removed from the cluster.
+fn has_left(settings: &Settings, owner: NodeId) -> io::Result<bool> {
     if decommission::is_decommissioned(&settings.data_dir)? {
         return Ok(true);
     }
     let Some(group) = decommission::read_raft_state(&settings.data_dir)? else { return Ok(false) };
     let state = PersistentState::decode(&group).map_err(io::Error::other)?;
-    Ok(state.document().is_some_and(|last| last.topology.member(settings.node).is_none()))
+    Ok(state.document().is_some_and(|last| last.topology.member(owner).is_none()))
 }
 
 fn request_join(

@@ -41,6 +41,7 @@ use kvorum_storage::log::disk::local_disk;
 use kvorum_storage::log::{self, Log, LogLayout};
 use kvorum_storage::node_state::NodeState;
 use kvorum_storage::node_state::cluster_identity::ClusterIdentity;
+use kvorum_storage::node_state::directory_record::owner_of;
 use kvorum_storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
 use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
@@ -329,6 +330,14 @@ fn open_data_dir(
     settings: &Settings,
     secrets: &[ClusterSecret],
 ) -> io::Result<(Arc<NodeState>, Arc<Log>)> {
+    if let Some(owner) = owner_of(&settings.data_dir)?.filter(|owner| *owner != settings.node) {
+        let (node, dir) = (settings.node, settings.data_dir.display());
+        return Err(SetupError(format!(
+            "{dir} belongs to {owner}, and this node is {node}: check --node-id and --data-dir, or \
+             start with an empty data directory"
+        ))
+        .into());
+    }
     let claim = |secret| cluster_identity(&settings.cluster, secret);
     let claims: Vec<ClusterIdentity> = secrets.iter().map(claim).collect();
     let wanted =

@@ -18,6 +18,8 @@ pub struct ClusterFacts {
     /// met none of them, or has conflicting settings.
     pub isolation: Option<String>,
     pub members: Vec<MemberFacts>,
+    /// The running nodes whose data directories share no history with that of the asked node.
+    pub foreign: BTreeSet<NodeId>,
     /// The voters of the metadata group; empty while they are not known.
     pub voters: BTreeSet<NodeId>,
     /// The default keyspace's N, as configured.

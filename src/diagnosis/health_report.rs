@@ -7,7 +7,7 @@
 //!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
 //!  │ v × (database v │ incomplete key s) │ is following u8 │ awaited for repair: v × u16
 //!  │ may have parts u8 │ cannot vote u8 │ v × marked database v
-//!  │ unproven expiries v, which an earlier release omits
+//!  │ unproven expiries v │ v × damaged file s; an earlier release omits these
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -60,6 +60,8 @@ pub struct HealthReport {
     pub cannot_vote: bool,
     /// The expired keys that it has just deleted, although their TTLs may have been extended.
     pub unproven_expiries: u64,
+    /// The files that it has lately found missing or damaged.
+    pub damaged_files: Vec<String>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -138,6 +140,8 @@ impl HealthReport {
         out.put_varint(self.marked_databases.len() as u64);
         self.marked_databases.iter().for_each(|&database| out.put_varint(database));
         out.put_varint(self.unproven_expiries);
+        out.put_varint(self.damaged_files.len() as u64);
+        self.damaged_files.iter().for_each(|file| put_text(Some(file), &mut out));
         out
     }
 
@@ -166,6 +170,10 @@ impl HealthReport {
             cannot_vote: at.u8()? != 0,
             marked_databases: decode_list(at, |at| at.varint())?,
             unproven_expiries: if at.is_empty() { 0 } else { at.varint()? },
+            damaged_files: match at.is_empty() {
+                true => Vec::new(),
+                false => decode_list(at, |at| Ok(decode_text(at)?.unwrap_or_default()))?,
+            },
         })
     }
 }
@@ -248,12 +256,13 @@ mod tests {
             may_have_parts: true,
             cannot_vote: true,
             unproven_expiries: 6,
+            damaged_files: vec!["met".to_owned()],
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };
         let bytes = report.to_bytes();
         assert_eq!(HealthReport::decode(&[&bytes[..], b"later"].concat()), Ok(report));
-        let released = bytes.len() - 1;
+        let released = bytes.len() - b"\x06\x01\x03met".len();
         assert_eq!(HealthReport::decode(&bytes[..released]).map(|it| it.unproven_expiries), Ok(0));
         assert!((0..released).all(|end| HealthReport::decode(&bytes[..end]).is_err()));
     }

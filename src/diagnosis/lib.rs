@@ -16,6 +16,7 @@
 #![allow(missing_docs, reason = "the root package does not re-export this crate")]
 
 mod availability;
+mod directories;
 pub mod facts;
 pub mod health_report;
 mod node_health;
@@ -43,6 +44,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Problem> {
     let mut problems = availability::problems(facts);
     problems.extend(node_health::problems(facts));
     problems.extend(unasked_deletes::problems(facts));
+    problems.extend(directories::problems(facts));
     problems.extend(outage::unexplained(facts, &problems));
     problems.shared_sort_by_key(|problem| (problem.severity, problem.kind));
     problems

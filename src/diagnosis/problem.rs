@@ -16,6 +16,7 @@ pub enum Severity {
 /// What a problem is about, causes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ProblemKind {
+    ForeignDirectory,
     RegionDown,
     VotersLost,
     AwaitedMember,
@@ -25,6 +26,7 @@ pub enum ProblemKind {
     MemberDown,
     JoinerDown,
     LogDamaged,
+    FilesDamaged,
     LimitReached,
     RegionEmpty,
     KeyspaceStranded,
@@ -91,6 +93,7 @@ impl ProblemKind {
     /// Its name, which programs may match.
     pub const fn name(self) -> &'static str {
         match self {
+            ProblemKind::ForeignDirectory => "foreign-directory",
             ProblemKind::RegionDown => "region-down",
             ProblemKind::VotersLost => "voters-lost",
             ProblemKind::AwaitedMember => "awaited-member",
@@ -100,6 +103,7 @@ impl ProblemKind {
             ProblemKind::MemberDown => "member-down",
             ProblemKind::JoinerDown => "joiner-down",
             ProblemKind::LogDamaged => "log-damaged",
+            ProblemKind::FilesDamaged => "files-damaged",
             ProblemKind::LimitReached => "limit-reached",
             ProblemKind::RegionEmpty => "region-empty",
             ProblemKind::KeyspaceStranded => "keyspace-stranded",

@@ -7,12 +7,13 @@
 //! Suspicion affects routing, never ownership. [`incarnation`] detects nodes that have lost their
 //! data directory, [`lineage`] and [`resume_points`] those that return with a lost one, and
 //! [`usage`] those that are running out of memory or disk. [`disk_stall`] decides when this node
-//! steps down because its disk hangs.
+//! steps down because its disk hangs. [`history`] tells the directory of another cluster.
 
 mod clock_skew;
 pub mod disk_stall;
 pub mod gossip;
 pub mod heartbeat;
+pub mod history;
 pub mod incarnation;
 pub mod lineage;
 pub mod majority_time;

@@ -82,6 +82,11 @@ impl Lineage {
         self.fork >> MINOR_BITS == other.fork >> MINOR_BITS
     }
 
+    /// Whether the two have counted as many forks, but not the same ones.
+    pub(crate) fn is_rival_of(&self, other: &Lineage) -> bool {
+        self.fork >> COUNT_SHIFT == other.fork >> COUNT_SHIFT && !self.shares_fork_with(other)
+    }
+
     /// Handles a peer's handshake. `has_data`: the directory has keys, watermarks or keyspaces.
     pub fn on_handshake(&mut self, theirs: &Lineage, has_data: impl FnOnce() -> bool) {
         self.resets = self.resets.max(theirs.resets);

@@ -198,6 +198,7 @@ metrics! {
     }
     Persistence {
         Gauge damaged_vnodes: "Vnodes whose WAL lost records that no replica has restored yet.",
+        Gauge damaged_files: "Files that were found missing or damaged in the last hour, up to 8.",
         Counter log_segments_compacted: "Segments compacted and removed.",
         Counter log_bytes_moved: "Bytes that compaction wrote again because they were live.",
         Counter misconf: "-MISCONF replies: the WAL is not writable; not executed.",

@@ -1,6 +1,6 @@
 //! Checks this node's data directory against what the peers know, and chooses the node's actor. The
-//! rules are in [`kvorum_membership::incarnation`], [`kvorum_membership::lineage`] and
-//! [`kvorum_membership::resume_points`].
+//! rules are in [`kvorum_membership::incarnation`], [`kvorum_membership::lineage`],
+//! [`kvorum_membership::resume_points`] and [`kvorum_membership::history`].
 //!
 //! Invariant: the incarnation, the lineage and the actor change only under the `link_up_lock`.
 
@@ -11,14 +11,18 @@ use std::time::Duration;
 
 use kvorum_base::id::{Actor, MemberIndex};
 use kvorum_base::time::Hlc;
+use kvorum_base::wire::Cursor;
+use kvorum_membership::history::HistoryClaim;
 use kvorum_membership::incarnation::Incarnation;
 use kvorum_membership::lineage::Lineage;
 use kvorum_membership::resume_points::{DirectoryEnd, ResumePoints};
 use kvorum_peer::message::Message;
+use kvorum_ring::topology::Epoch;
 use kvorum_runtime::host;
 use kvorum_runtime::task::{block_in_place, spawn_blocking};
 use kvorum_runtime::time::sleep;
 use kvorum_runtime::{debug, error, warn};
+use kvorum_storage::node_state::user_files::UserFile;
 
 use super::cluster::Cluster;
 use super::cluster::capabilities::Capability;
@@ -28,6 +32,7 @@ use super::document_gate;
 use super::engine::Engine;
 use super::engine::data_loss::DataLoss;
 use super::linear::LinearService;
+use super::linear::files::GroupFiles;
 use super::repair::RepairService;
 use super::replication::Replication;
 use super::resume_history::ResumeHistory;
@@ -55,11 +60,26 @@ impl DirectoryCheck {
     pub(super) fn on_start(&self, log_end: Hlc) -> io::Result<()> {
         let (state, me) = (&self.engine.node_state, self.cluster.id());
         self.history.record_start(state, me, log_end)?;
+        if self.is_unused()? {
+            let peers = self.cluster.peers().map(|peer| self.cluster.routes.node(peer));
+            self.cluster.histories.begin_again(peers.collect());
+        }
         // A single node has no replica that would merge two of its directories.
         let is_unique = self.has_lasting_actor() || self.cluster.peers().next().is_none();
         self.is_actor_unique.store(is_unique, Ordering::Release);
         self.review();
         Ok(())
+    }
+
+    /// Whether the directory has never had a peer or any data, as after a start without
+    /// `--members`.
+    fn is_unused(&self) -> io::Result<bool> {
+        let state = &self.engine.node_state;
+        Ok(!state.has_known_peers()
+            && !self.has_data()
+            && self.cluster.topology().epoch() == Epoch(1)
+            && state.users(UserFile::Users)?.version == 0
+            && GroupFiles::list(state.dir()).is_empty())
     }
 
     pub(super) fn has_lasting_actor(&self) -> bool {
@@ -75,6 +95,7 @@ impl DirectoryCheck {
         peer: MemberIndex,
         handshake: &HandshakeInfo,
     ) -> io::Result<()> {
+        self.pool_histories(peer, handshake.history.as_ref())?;
         document_gate::on_handshake(&self.engine.node_state, handshake.capabilities)?;
         if let Some(remembered) = handshake.incarnations.get(self.cluster.id()) {
             self.check_incarnation(remembered)?;
@@ -97,12 +118,35 @@ impl DirectoryCheck {
 
     /// Handles a new link. The caller holds the `link_up_lock`.
     pub(super) fn on_link_up(&self, peer: MemberIndex) {
+        self.send_history(peer);
         self.send(peer, &Message::ResumePoints { body: &self.history.encode() });
         let fork = self.engine.node_state.lineage().fork;
         if fork != self.replication.announced(peer).lineage.fork {
             self.send_fork(peer, fork, false);
         }
         self.review();
+    }
+
+    /// Takes the history of a linked peer, and passes what is new on to all peers.
+    fn pool_histories(&self, peer: MemberIndex, claim: Option<&HistoryClaim>) -> io::Result<()> {
+        let has_changed = self.cluster.histories.on_linked(self.cluster.routes.node(peer), claim);
+        if has_changed.ok_or_else(|| io::Error::other("the data directories share no history"))? {
+            self.publish_history();
+        }
+        Ok(())
+    }
+
+    fn publish_history(&self) {
+        self.cluster.histories.persist();
+        self.cluster.peers().for_each(|peer| self.send_history(peer));
+    }
+
+    fn send_history(&self, peer: MemberIndex) {
+        if self.replication.supports(peer, Capability::Histories) {
+            let mut body = Vec::new();
+            self.cluster.histories.own_claim().encode(&mut body);
+            self.send(peer, &Message::History { body: &body });
+        }
     }
 
     /// Whether the directory has anything that a watermark could erase.
@@ -172,6 +216,14 @@ impl DirectoryCheck {
         })
     }
 
+    /// The same for the history of `peer`.
+    pub(super) fn on_history(&self, peer: MemberIndex, body: &[u8]) -> bool {
+        self.handle_message(peer, || {
+            let claim = HistoryClaim::decode(&mut Cursor::new(body)).map_err(io::Error::other)?;
+            self.pool_histories(peer, Some(&claim))
+        })
+    }
+
     /// The same for the resume points of `peer`.
     pub(super) fn on_resume_points(&self, peer: MemberIndex, body: &[u8]) -> bool {
         self.handle_message(peer, || {
@@ -212,6 +264,9 @@ impl DirectoryCheck {
     fn review(&self) {
         let state = &self.engine.node_state;
         self.history.persist(state);
+        if !self.cluster.histories.is_persisted() {
+            self.publish_history();
+        }
         if document_gate::is_due(state, &self.replication)
             && let Err(why) = state.allow_documents()
         {
@@ -239,6 +294,7 @@ impl DirectoryCheck {
     /// Whether only a handshake can give a review something to do.
     fn is_settled(&self) -> bool {
         self.history.is_persisted()
+            && self.cluster.histories.is_persisted()
             && !document_gate::is_due(&self.engine.node_state, &self.replication)
             && self.engine.node_state.lineage().is_intact()
             && self.engine.actor() == self.checked_actor()

@@ -105,6 +105,9 @@ impl Node {
 
     /// Handles a heartbeat from the gossip connection of `peer`.
     pub(super) fn on_gossip_message(&self, peer: NodeId, body: &[u8]) {
+        if !self.cluster.histories.admit_heartbeat(peer) {
+            return;
+        }
         if body.is_empty() {
             return self.linear.on_keepalive(peer);
         }
@@ -138,6 +141,7 @@ impl Node {
     /// Handles a refused connection: nothing listens at the address of `peer`.
     pub(super) fn on_peer_refused(&self, peer: NodeId) {
         self.linear.on_refused(peer);
+        self.cluster.histories.on_refused(peer);
         let now = self.cluster.monotonic_now();
         self.update_gossip(|gossip, out| gossip.on_refused(peer, now, out));
         if let Some(index) = self.cluster.routes.index(peer) {

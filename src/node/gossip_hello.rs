@@ -38,6 +38,10 @@ impl Node {
                 return GossipHelloOutcome::default();
             }
         };
+        // Neither its members nor their addresses are those of this cluster.
+        if self.cluster.histories.on_claim(peer.node, hello.history.as_ref()) {
+            return GossipHelloOutcome::default();
+        }
         let (epoch, is_not_member) = (hello.epoch, !hello.lists_receiver);
         // A peer with an older topology simply has not learned of this node yet.
         if is_not_member
@@ -53,9 +57,11 @@ impl Node {
 
     /// Handles the hello of a node that this node's topology does not list.
     pub(super) fn on_unknown_node(&self, payload: &[u8]) {
-        if let Ok(GossipHello { lists_receiver: true, epoch, own, .. }) =
+        let peers = Vec::from_iter(self.cluster.peers().map(|peer| self.cluster.routes.node(peer)));
+        if let Ok(GossipHello { lists_receiver: true, epoch, own, history, .. }) =
             GossipHello::decode(payload)
             && epoch > self.cluster.topology().epoch()
+            && history.is_none_or(|claim| self.cluster.histories.admit_unknown(&claim, &peers))
         {
             let at = Address { host: own.host, port: own.client_port };
             self.unknown_member.send_replace(Some((at, epoch)));

@@ -87,6 +87,7 @@ impl<'a> HealthProbe<'a> {
             is_following: can_read && !self.marker_values(FOLLOW_MARKER).is_empty(),
             restores: commands.into_iter().take(RESTORES_MAX).collect(),
             marked_databases,
+            damaged_files: engine.node_state.damaged_files.recent(),
             incomplete_keys: incomplete.map(|(database, name)| (database, name.to_vec())).collect(),
         }
     }
@@ -230,6 +231,7 @@ impl<'a> HealthProbe<'a> {
             me: node.cluster.id(),
             isolation: self.is_isolated().then(|| node.repair.unready_reason()).flatten(),
             members: members.collect(),
+            foreign: node.cluster.histories.foreign_nodes(),
             voters: view.as_ref().map(|view| view.voters.clone()).unwrap_or_default(),
             replication_factor: document.map_or(topology.contract(), |it| it.contract).n(),
             regions: regions

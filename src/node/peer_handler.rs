@@ -601,6 +601,9 @@ impl Node {
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
             }
+            Message::History { body } => {
+                reader.is_void = !self.directory_check.on_history(peer, body);
+            }
             Message::ResumePoints { body } => {
                 reader.is_void = !self.directory_check.on_resume_points(peer, body);
             }

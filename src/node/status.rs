@@ -36,6 +36,8 @@ pub struct MemberStatus {
     pub clock_offset_ms: Option<i64>,
     /// Whether it reports that its clock is skewed.
     pub is_clock_skewed: bool,
+    /// Whether it runs on a data directory of another history, while this node's side prevails.
+    pub is_foreign: bool,
     /// Milliseconds since other members received a heartbeat from it that this node did not.
     pub seen_by_others_ms: Option<u64>,
     /// Other members that suspect it.
@@ -141,6 +143,8 @@ impl Node {
             is_clock_skewed,
             seen_by_others_ms,
             suspected_by,
+            is_foreign: self.cluster.config_check.is_compatible()
+                && self.cluster.histories.foreign_nodes().contains(&node),
             lag_changes: lag.changes,
             lag_ms: lag.ms,
             hints: self.repair.hints.hints_for(node).0 as u64,

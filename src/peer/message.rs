@@ -366,6 +366,11 @@ pub enum Message<'a> {
         /// Whether the sender has started it just now.
         is_new: bool,
     },
+    /// The history of the sender's data directory. Sent only to peers that have one.
+    History {
+        /// The encoded claim.
+        body: &'a [u8],
+    },
     /// The resume points that the sender knows. Sent only to
     /// peers that have a lineage.
     ResumePoints {
@@ -728,6 +733,7 @@ impl<'a> Message<'a> {
             }
             Message::Topology { body } => MessageHeader::new(kind::TOPOLOGY).finish(body, out),
             Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
+            Message::History { body } => MessageHeader::new(kind::HISTORY).finish(body, out),
             Message::ResumePoints { body } => {
                 MessageHeader::new(kind::RESUME_POINTS).finish(body, out)
             }
@@ -875,6 +881,7 @@ impl<'a> Message<'a> {
             kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: read_final_u64(cursor)? },
             kind::TOPOLOGY => Message::Topology { body: cursor.rest() },
             kind::LINEAR => Message::Linear { body: cursor.rest() },
+            kind::HISTORY => Message::History { body: cursor.rest() },
             kind::RESUME_POINTS => Message::ResumePoints { body: cursor.rest() },
             kind::BARRIER => {
                 let (id, target) = (cursor.u64()?, NodeId(cursor.u16()?));

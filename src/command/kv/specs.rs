@@ -59,6 +59,7 @@ pub(crate) const SPECS: &[Spec] = &[
                 Arg::pure_token("commit", "COMMIT"),
                 Arg::pure_token("abort", "ABORT"),
                 Arg::pure_token("abandon", "ABANDON"),
+                Arg::pure_token("merge", "MERGE"),
                 Arg::pure_token("status", "STATUS"),
             ]),
             Arg::string("change").optional().multiple(),

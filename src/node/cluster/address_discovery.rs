@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvorum_base::id::NodeId;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_membership::history::HistoryClaim;
 use kvorum_peer::address_book::AddressHint;
 use kvorum_peer::identity::RemoteIdentity;
 use kvorum_ring::member::{Address, Endpoints};
@@ -35,6 +36,7 @@ const OTHERS_SIZE_MAX: usize = 4 << 10;
 /// ```text
 ///  epoch u64 │ lists receiver u8 │ own endpoints
 ///  found at: host s, port u16 (0: the configured address) │ moved v × (node u16, endpoints)
+///  history, unless the sender runs an earlier release
 ///  endpoints: host s, clients u16, peers u16
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,6 +51,8 @@ pub(crate) struct GossipHello {
     pub(crate) found_at: Option<Address>,
     /// Members that have moved.
     pub(crate) moved: Vec<(NodeId, Endpoints)>,
+    /// The history of its data directory.
+    pub(crate) history: Option<HistoryClaim>,
 }
 
 fn put_endpoints(at: &Endpoints, out: &mut impl WireWrite) {
@@ -78,6 +82,7 @@ impl GossipHello {
             out.put_u16(node.0);
             put_endpoints(at, &mut out);
         }
+        self.history.iter().for_each(|history| history.encode(&mut out));
         out
     }
 
@@ -93,7 +98,8 @@ impl GossipHello {
         let count = at.varint()?;
         let moved = (0..count).map(|_| Ok((NodeId(at.u16()?), read_endpoints(at)?)));
         let moved = moved.collect::<Result<_, WireError>>()?;
-        Ok(GossipHello { epoch, lists_receiver, own, found_at, moved })
+        let history = (!at.is_empty()).then(|| HistoryClaim::decode(at)).transpose()?;
+        Ok(GossipHello { epoch, lists_receiver, own, found_at, moved, history })
     }
 }
 
@@ -161,7 +167,8 @@ impl Cluster {
         }
         let found_at = at.and_then(|at| at.parse().ok());
         let (epoch, lists_receiver) = (topology.epoch(), topology.member(to).is_some());
-        GossipHello { epoch, lists_receiver, own, found_at, moved }
+        let history = Some(self.histories.own_claim());
+        GossipHello { epoch, lists_receiver, own, found_at, moved, history }
     }
 
     /// Handles the hello of `peer`; `from` is its source address if it opened the connection.
@@ -264,6 +271,7 @@ mod tests {
             own: at("10.0.0.3:6379@16379"),
             found_at: Some(Address { host: "::1".to_owned(), port: 9 }),
             moved: vec![(NodeId(2), at("b.example:1@2"))],
+            history: None,
         };
         let bytes = hello.encode();
         assert_eq!(GossipHello::decode(&bytes), Ok(hello.clone()));

@@ -77,6 +77,8 @@ pub(crate) enum Capability {
     ExpiryProofs = 48,
     /// The [settings that delete data](kvorum_membership::member_settings).
     MemberSettings = 49,
+    /// The [history](kvorum_membership::history) of its data directory.
+    Histories = 51,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -122,6 +124,7 @@ impl Capabilities {
         Capability::Documents,
         Capability::DocumentsAllowed,
         Capability::ServedPops,
+        Capability::Histories,
     ]);
 
     /// What is assumed of a peer until its first handshake.

@@ -25,6 +25,7 @@ use kvorum_storage::node_state::NodeState;
 use super::Cluster;
 use super::config_fingerprint::ConfigFingerprint;
 use super::handshake::HandshakeInfo;
+use super::history_check::describe_foreign;
 use super::keyspace_summary::KeyspaceSummary;
 
 /// The result of a peer's latest handshake with this process.
@@ -43,6 +44,8 @@ pub(crate) enum PeerMismatch {
     Settings,
     /// See [`KeyspaceSummary::conflict`].
     Keyspaces,
+    /// See [`super::history_check`].
+    History,
 }
 
 impl PeerMismatch {
@@ -51,6 +54,7 @@ impl PeerMismatch {
         match self {
             PeerMismatch::Settings => "was started with other settings than",
             PeerMismatch::Keyspaces => "has keyspaces that are unrelated to those of",
+            PeerMismatch::History => "has a data directory that shares no history with",
         }
     }
 }
@@ -232,8 +236,12 @@ impl Cluster {
         let conflict = other_fork.and_then(|_| {
             keyspaces().conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
         });
-        let mismatch =
-            if conflict.is_some() { PeerMismatch::Keyspaces } else { PeerMismatch::Settings };
+        let is_foreign = self.histories.on_claim(node, handshake.history.as_ref());
+        let (mismatch, conflict) = match conflict {
+            _ if is_foreign => (PeerMismatch::History, Some(describe_foreign(me, node))),
+            Some(_) => (PeerMismatch::Keyspaces, conflict),
+            None => (PeerMismatch::Settings, None),
+        };
         let difference = conflict.or(difference).or_else(|| match seeds {
             Some((SeedOwner::Neither, _)) => Some(format!(
                 "the data of {} and of {} were begun with different secrets; one of them must \
@@ -369,10 +377,12 @@ impl Cluster {
 
     /// What separates this node from its [`differing_peers`](Self::differing_peers).
     pub(crate) fn peer_mismatch(&self) -> PeerMismatch {
-        let unrelated = self.peers_matching(|config| {
-            matches!(config, PeerConfig::Differs(PeerMismatch::Keyspaces))
-        });
-        if unrelated.is_empty() { PeerMismatch::Settings } else { PeerMismatch::Keyspaces }
+        let is_found = |cause: &PeerMismatch| {
+            let has_cause = |config: &_| matches!(config, PeerConfig::Differs(it) if it == cause);
+            !self.peers_matching(has_cause).is_empty()
+        };
+        let found = [PeerMismatch::History, PeerMismatch::Keyspaces].into_iter().find(is_found);
+        found.unwrap_or(PeerMismatch::Settings)
     }
 
     /// Whether this node accepts a second secret.

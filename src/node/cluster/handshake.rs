@@ -3,7 +3,7 @@
 //! ```text
 //!  | incarnation … incarnations | fingerprint | capabilities 0-7 u8 | replaced u8 |
 //!  | epoch u64 | fenced u64 | client address | capabilities 8-63 varint, omitted if 0 |
-//!  | listener ports | lineage | keyspaces |
+//!  | listener ports | lineage | keyspaces | history |
 //! ```
 //!
 //! Releases only append fields. A reader ignores what follows the fields that it knows, and takes
@@ -11,13 +11,14 @@
 
 use kvorum_base::id::Boot;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_membership::history::HistoryClaim;
 use kvorum_membership::incarnation::{Incarnation, IncarnationTable};
 use kvorum_membership::lineage::Lineage;
 use kvorum_ring::member::Address;
 use kvorum_ring::topology::{Epoch, decode_text};
 
 use super::advertised_address::ListenerPorts;
-use super::capabilities::Capabilities;
+use super::capabilities::{Capabilities, Capability};
 use super::config_fingerprint::ConfigFingerprint;
 use super::keyspace_summary::KeyspaceSummary;
 
@@ -56,6 +57,8 @@ pub(crate) struct HandshakeInfo {
     pub(crate) lineage: Option<Lineage>,
     /// Its keyspaces; sent with the lineage.
     pub(crate) keyspaces: KeyspaceSummary,
+    /// The history of its data directory; `None` from an earlier release.
+    pub(crate) history: Option<HistoryClaim>,
 }
 
 impl HandshakeInfo {
@@ -95,6 +98,7 @@ impl HandshakeInfo {
             if let Some(lineage) = &self.lineage {
                 lineage.encode(&mut bytes);
                 self.keyspaces.encode(&mut bytes);
+                self.history.iter().for_each(|history| history.encode(&mut bytes));
             }
         }
         bytes
@@ -119,6 +123,7 @@ impl HandshakeInfo {
             listener_ports: ListenerPorts::default(),
             lineage: None,
             keyspaces: KeyspaceSummary::default(),
+            history: None,
         };
         if !at.is_empty() {
             handshake.capabilities.0 = at.u8()?.into();
@@ -149,6 +154,9 @@ impl HandshakeInfo {
             handshake.lineage = Some(Lineage::decode(&mut at)?);
             handshake.keyspaces = KeyspaceSummary::decode(&mut at)?;
         }
+        if handshake.capabilities.has(Capability::Histories) {
+            handshake.history = Some(HistoryClaim::decode(&mut at)?);
+        }
         // The host appears in client replies whose fields are separated by spaces and commas.
         let is_token =
             |at: &Address| at.host.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',');
@@ -162,7 +170,6 @@ impl HandshakeInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::capabilities::Capability;
     use kvorum_base::hash::HashSeed;
     use kvorum_base::id::NodeId;
     use kvorum_peer::options::ClusterSecret;
@@ -191,6 +198,7 @@ mod tests {
             listener_ports: ListenerPorts::default(),
             lineage: None,
             keyspaces: KeyspaceSummary::default(),
+            history: None,
         }
     }
 

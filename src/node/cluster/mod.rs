@@ -14,6 +14,7 @@ pub mod disk_state;
 pub(super) mod epoch_fence;
 pub(super) mod handover;
 pub(super) mod handshake;
+mod history_check;
 pub(super) mod keyspace_summary;
 mod layout;
 pub mod members;
@@ -51,6 +52,7 @@ use config_check::ConfigCheck;
 use disk_state::SharedDiskState;
 use epoch_fence::EpochFences;
 use handover::HandoverState;
+use history_check::HistoryCheck;
 use layout::LayoutState;
 use members::MemberTable;
 use time::TimeState;
@@ -84,6 +86,7 @@ pub struct Cluster {
     pub(super) config_check: ConfigCheck,
     /// Whether this node yields to others because it is full at a lower `maxmemory` than theirs.
     pub(super) is_undersized: AtomicBool,
+    pub(super) histories: HistoryCheck,
     /// Whether the disks of this node and its peers answer in time.
     pub disk: SharedDiskState,
     advertised: AdvertisedAddresses,
@@ -102,7 +105,7 @@ impl Cluster {
     /// Creates the view of a node that has had no contact with a peer yet.
     pub(super) fn new(
         options: &Options,
-        node_state: &NodeState,
+        node_state: &Arc<NodeState>,
         metrics: &Arc<Metrics>,
     ) -> Cluster {
         let (id, moved) = (options.node, &options.moved_members);
@@ -127,6 +130,7 @@ impl Cluster {
             seed: node_state.seed(),
             config_check: ConfigCheck::new(nodes.len()),
             is_undersized: AtomicBool::new(false),
+            histories: HistoryCheck::new(node_state, id, &nodes),
             disk: SharedDiskState::default(),
             advertised: AdvertisedAddresses::new(id, client_address),
             address_changes: AddressChanges::new(moved.clone()),

@@ -27,7 +27,7 @@ use kvorum_runtime::{error, info, warn};
 use kvorum_storage::compaction::snapshot::replace_snapshot;
 use kvorum_storage::compaction::{CompactionHandle, Compactor, compaction_loop};
 use kvorum_storage::load::recover;
-use kvorum_storage::log::LogError;
+use kvorum_storage::log::{LogError, bounds};
 use kvorum_storage::store::overflow::fetch::fetch_buckets;
 use kvorum_storage::store::spill_backlog::SpillBacklog;
 
@@ -147,7 +147,19 @@ impl Engine {
     pub fn load(&self) -> io::Result<DataLoss> {
         let Some(log) = &self.log else { return Ok(DataLoss::default()) };
         let past = self.node_state.last_shutdown();
+        let had_bounds = self.node_state.directory().has_bounds;
+        if had_bounds {
+            bounds::require_all_lanes(log);
+        }
+        let was_complete = self.node_state.is_complete();
         let report = recover(log, &self.store, past, &self.progress)?;
+        if !report.damaged.is_empty() {
+            // First, because the start of the log takes its segments as they are.
+            self.node_state.record_damaged_vnodes(&report.damaged)?;
+        }
+        for damage in &report.corruptions {
+            self.node_state.damaged_files.record(format!("log/{}", damage.segment_path()));
+        }
         for cut in &report.torn_tails {
             warn!("truncated a torn tail of the WAL: {cut}");
         }
@@ -169,6 +181,12 @@ impl Engine {
             }
         });
         log.start(report.hlc_max)?;
+        if !had_bounds
+            && bounds::are_recorded(log)
+            && let Err(error) = self.node_state.record_bounds()
+        {
+            warn!(%error, "cannot persist that the WAL has bounds; the next start does not check them");
+        }
         if past.clean {
             // The same actor continues, and the WAL has no record of the keys that it handed off
             // and dropped.
@@ -177,7 +195,7 @@ impl Engine {
         self.store.finish_replay();
         self.store.spill_if_needed(clock::now());
         let torn = !past.clean && past.machine_restarted && log.fsync() != FsyncPolicy::Always;
-        let lost = match self.node_state.is_complete() {
+        let lost = match was_complete {
             true => torn.then_some(LossExtent::Tail),
             // An earlier process exited before its peers had restored what it had lost.
             false => Some(LossExtent::Anything),
@@ -281,6 +299,7 @@ impl Engine {
         self.metrics.page_reads.add(growth(&reported.page_reads, self.store.page_stats().1));
         self.attached().iter().for_each(|group| group.update_maintenance_metrics());
         self.metrics.damaged_vnodes.set(self.vnodes_damaged() as u64);
+        self.metrics.damaged_files.set(self.node_state.damaged_files.recent().len() as u64);
     }
 
     /// Whether the WAL is idle and less than half of it is live, so that it can be compacted

@@ -25,7 +25,7 @@ use kvorum_runtime::{error, info, warn};
 use kvorum_storage::load::remove_torn_tail;
 use kvorum_storage::log::disk::local_disk;
 use kvorum_storage::log::{self, Log, LogLayout};
-use kvorum_storage::node_state::LastShutdown;
+use kvorum_storage::node_state::{GROUPS_DIR, LastShutdown};
 use kvorum_storage::store::Store;
 
 use super::files::GroupFiles;
@@ -188,6 +188,8 @@ impl StoreLoader {
                 Err(why) if why.kind() == ErrorKind::InvalidData => {
                     let path = self.files.set_log_aside()?;
                     error!(group, %why, ?path, "the log of a linear group is corrupt and was set aside; waiting for a copy from the leader");
+                    let damaged = &self.node.engine.node_state.damaged_files;
+                    damaged.record(format!("{GROUPS_DIR}/{group}/log"));
                 }
                 loaded => return loaded,
             }

@@ -89,6 +89,7 @@ impl Replication {
             has_replaced_peer,
             lineage: Some(lineage),
             keyspaces,
+            history: Some(self.cluster.histories.own_claim()),
             epoch,
             fenced: self.cluster.fenced(),
             client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),

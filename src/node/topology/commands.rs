@@ -7,6 +7,7 @@
 //!  KV.CLUSTER ABORT                     rolls the change back
 //!  KV.CLUSTER ABANDON n2 [FOREVER]      continues after the loss of the voter majority
 //!  KV.CLUSTER STATUS                    reports progress
+//!  KV.CLUSTER MERGE n3                  lets a node with a foreign data directory link
 //!  KV.CLUSTER INIT                      rejected: only for a node without a cluster
 //!  KV.JOIN 4=host:6379 [proof]          the epoch for the proof; with it, the topology
 //!  KV.JOIN 4=host:6379 proof KNOWN      read-only, for a member that cannot find its peers
@@ -234,6 +235,19 @@ impl TopologyService {
                     ),
                 );
             }
+            [arg, node] if is_keyword(arg, "merge") => {
+                match parse_node_id(node) {
+                    Ok(node) if self.cluster.histories.merge(node) => {
+                        write_lines(&[format!("{node} may link now, and its data is merged")], out);
+                    }
+                    Ok(node) => {
+                        let why = "is not running on a foreign data directory, nothing was done";
+                        return reply_error(out, format!("ERR {node} {why}"));
+                    }
+                    Err(why) => return reply_error(out, why),
+                }
+                return DONE;
+            }
             [arg] if is_keyword(arg, "abort") => MetaRequest::Abort,
             [arg, args @ ..] if is_keyword(arg, "abandon") => {
                 return self.execute_abandon(&view, request, args, out, reply_to);
@@ -247,7 +261,7 @@ impl TopologyService {
             _ => {
                 return reply_error(
                     out,
-                    "ERR expected INIT, PLAN, COMMIT, ABORT, ABANDON or STATUS",
+                    "ERR expected INIT, PLAN, COMMIT, ABORT, ABANDON, MERGE or STATUS",
                 );
             }
         };

@@ -80,6 +80,7 @@ impl OwnedTestMessage {
             kind::PUT_WITH_AUTHORS => {
                 Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
             }
+            kind::HISTORY => Message::History { body: bytes },
             kind::RESUME_POINTS => Message::ResumePoints { body: bytes },
             kind::BARRIER => {
                 Message::Barrier { id, target: NodeId(self.vnode), is_link_new: a & 1 == 1 }

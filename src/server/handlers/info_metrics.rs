@@ -224,6 +224,9 @@ fn add_members(node: &Node, set: &mut MetricSet) {
     add("member_disk_stalled", "1 if the member last reported a stalled disk.", |status| {
         u8::from(status.is_disk_stalled()).into()
     });
+    add("member_foreign", "1 if the member runs on a data directory of another history.", {
+        |status| u8::from(status.is_foreign).into()
+    });
     add("member_lag_seconds", "Age of the oldest write that the member has yet to acknowledge.", {
         |status| status.lag_ms as f64 / 1e3
     });

@@ -37,6 +37,11 @@ fn restart_on(cluster: &mut Cluster, node: usize, backup: &Backup) {
     cluster.launch(node);
 }
 
+/// All nodes have run without the directory that n3 has now, so it might be another cluster's.
+fn merge_third(cluster: &Cluster) {
+    run(cluster, 1, "KV.CLUSTER MERGE n3");
+}
+
 /// n3 has not seen the start of n1 in which that wrote.
 #[test]
 fn lost_start_that_no_reachable_peer_remembers_keeps_its_writes() {
@@ -136,6 +141,7 @@ fn keys_of_keyspaces_that_empty_nodes_created_differently_stay_reachable() {
             (1..=3).for_each(|node| cluster.launch(node));
             fill(cluster, later, "cart:new");
             restart_on(cluster, 3, &disk);
+            merge_third(cluster);
             (0..2).for_each(|_| settle());
             assert_eq!(run(cluster, 2, "EXISTS cart:old cart:new"), Value::Integer(2), "{later:?}");
         }
@@ -161,8 +167,12 @@ fn create_unrelated_keyspaces(
     }
     settle();
     restart_on(cluster, 3, &disks[2]);
+    merge_third(cluster);
     settle();
-    assert!((1..=3).all(|node| cluster.log_text(node).contains("have unrelated keyspaces")));
+    until("all nodes log the conflict", WITHIN, || {
+        let has_logged = |node| cluster.log_text(node).contains("have unrelated keyspaces");
+        (1..=3).all(has_logged).then_some(()).ok_or_else(String::new)
+    });
     assert!(try_run(cluster, 3, "GET bank:1").is_rejection());
     let refusal = try_run(cluster, 3, "GET filler:0").text();
     assert!(
@@ -267,6 +277,7 @@ fn disk_that_returns_after_all_nodes_ran_empty_is_not_erased() {
         (1..=3).for_each(|node| cluster.kill(node));
         cluster.restore(3, &disks[2]);
         (1..=3).for_each(|node| cluster.launch(node));
+        merge_third(cluster);
         assert_key_count(cluster, FILLERS + 1);
     });
 }

@@ -35,13 +35,15 @@ use std::path::{Path, PathBuf};
 use bytes::BytesMut;
 
 use crate::load::key_file::key_file_name;
+use crate::log::bounds::SegmentBounds;
 use crate::log::disk::{copy, local_disk};
 use crate::log::frame::{self, FrameKind};
-use crate::log::position::unpack_position;
+use crate::log::position::{pack_position, unpack_position};
 use crate::log::segment::{durable_mark, lane_dir, length_mark, segment_name};
 use crate::log::{Log, SegmentInfo};
 use crate::node_state;
 use crate::node_state::absent_peers::AbsentPeers;
+use crate::node_state::directory_record::DirectoryRecord;
 use crate::node_state::state_file::NodeStateFile;
 use crate::node_state::topology_file;
 use kvorum_base::id::{Boot, VnodeId};
@@ -158,7 +160,11 @@ pub fn snapshot_group_log(log: &Log, compaction: &CompactionHandle, into: &Path)
     let (stable, end) = (unpack_position(log.stable_position()), log.end_position());
     log.sync().map_err(io::Error::other)?;
     disk.create_dir(&dir)?;
-    for (number, file, len) in log.segments_until(end) {
+    let segments = log.segments_until(end);
+    if let (Some((oldest, ..)), Some((newest, _, len))) = (segments.first(), segments.last()) {
+        SegmentBounds::new(*oldest, pack_position(*newest, *len as u32)).create(disk, &dir)?;
+    }
+    for (number, file, len) in segments {
         if number < stable.segment {
             link_or_copy(log, 0, number, &dir)?;
         } else {
@@ -206,6 +212,7 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
         has_sole_copies: state.has_sole_copies,
         partial_repair: state.partial_repair,
         rotated_identity: state.rotated_identity.clone(),
+        directory: DirectoryRecord { files: Default::default(), ..state.directory.clone() },
     }
 }
 
@@ -232,8 +239,11 @@ fn link_segments(
         }
         let last = segments.iter().find(|segment| segment.number + 1 == next);
         let end = disk.create(&dir.join(segment_name(next)))?;
-        end.write_at(0, &closing_segment(log, lane, next, last))?;
+        let closing = closing_segment(log, lane, next, last);
+        end.write_at(0, &closing)?;
         end.sync()?;
+        let oldest = segments.first().map_or(next, |oldest| oldest.number.min(next));
+        SegmentBounds::new(oldest, pack_position(next, closing.len() as u32)).create(disk, &dir)?;
         disk.sync_dir(&dir)?;
     }
     disk.sync_dir(&into)?;

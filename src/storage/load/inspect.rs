@@ -17,12 +17,14 @@ use std::path::{Path, PathBuf};
 use smallvec::SmallVec;
 
 use crate::log::LogLayout;
+use crate::log::bounds::SegmentBounds;
+use crate::log::disk::local_disk;
 use crate::log::frame::{FrameKind, WalFrameHeader};
 use crate::log::scan::{AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix};
 use crate::log::segment::{RECEIPTS, SEAL};
 use crate::log::segment::{
-    SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, is_end_mark, read_durable_mark,
-    read_length_mark, read_txn_mark, segment_name, segment_number,
+    SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, is_end_mark, lane_dir,
+    read_durable_mark, read_length_mark, read_txn_mark, segment_name, segment_number,
 };
 use crate::node_state::{self, LastShutdown};
 use kvorum_base::hash::{Digest, HashSeed};
@@ -35,6 +37,7 @@ use kvorum_causality::watermark::Watermark;
 use kvorum_value::record;
 use kvorum_value::state_part::StatePart;
 
+use super::missing_ends::missing_ends;
 use super::torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
 use super::{CorruptRange, Corruption, TornTail};
 
@@ -51,6 +54,8 @@ pub struct LogInspector {
     last_shutdown: LastShutdown,
     /// The segments, sorted by lane and number.
     segments: Vec<SegmentFile>,
+    /// Whether the bounds of its lanes apply. A running node changes them after the listing.
+    has_bounds: bool,
 }
 
 #[derive(Debug)]
@@ -128,7 +133,8 @@ impl LogInspector {
             LastShutdown { clean: false, machine_restarted: true },
             node_state::last_shutdown_of,
         );
-        Ok(LogInspector { log, in_use, layout, last_shutdown, segments })
+        let has_bounds = !in_use && state.is_some_and(|state| state.directory.has_bounds);
+        Ok(LogInspector { log, in_use, layout, last_shutdown, segments, has_bounds })
     }
 
     /// Opens the logs of the data directory's `linear` groups, in the order of their numbers.
@@ -143,10 +149,12 @@ impl LogInspector {
         };
         numbers.sort_unstable();
         let in_use = node_state::dir_lock::is_in_use(dir);
+        let has_bounds =
+            !in_use && node_state::read(dir)?.is_some_and(|it| it.directory.has_bounds);
         let dirs = numbers.into_iter().map(|number| groups.join(number.to_string()));
         // A member without a replica has no log.
         dirs.filter(|group| group.join("log").is_dir())
-            .map(|group| Ok(LogInspector { in_use, ..LogInspector::open(&group)? }))
+            .map(|group| Ok(LogInspector { in_use, has_bounds, ..LogInspector::open(&group)? }))
             .collect()
     }
 
@@ -205,9 +213,10 @@ impl LogInspector {
     pub fn verify(&self, on_progress: ProgressFn<'_>) -> io::Result<VerifyReport> {
         let mut report = VerifyReport::default();
         let mut done = 0;
-        for lane in self.lanes() {
+        let last = self.segments.last().map_or(0, |segment| segment.lane);
+        for lane in 0..=last.max(self.layout.lanes - 1) {
             let mut checked = Vec::new();
-            for segment in lane {
+            for segment in self.segments.iter().filter(|segment| segment.lane == lane) {
                 match self.check_segment(segment)? {
                     Some(event) => checked.push((segment, event)),
                     None => report.vanished += 1,
@@ -215,7 +224,19 @@ impl LogInspector {
                 done += segment.len;
                 on_progress(done, self.bytes());
             }
-            self.classify_corruption(&mut checked, &mut report);
+            let bounds = SegmentBounds::read(&*local_disk(), &self.log.join(lane_dir(lane)))?;
+            let bounds = bounds.or(checked.is_empty().then_some(SegmentBounds::FIRST_SEGMENT));
+            let bounds = bounds.filter(|_| self.has_bounds);
+            for (segment, checked) in &mut checked {
+                checked.survey.record_durable(segment.number, bounds.map_or(0, |it| it.durable));
+            }
+            let kept = self.classify_corruption(&mut checked, &mut report);
+            let missing = |bounds| missing_ends(lane, bounds, &kept, self.last_shutdown);
+            for damage in bounds.into_iter().flat_map(missing) {
+                if !report.corruptions.iter().any(|known| known.is_in_segment_of(&damage)) {
+                    report.corruptions.push(damage);
+                }
+            }
         }
         Ok(report)
     }
@@ -261,12 +282,13 @@ impl LogInspector {
         Ok(opened.then_some(checked))
     }
 
-    /// Distinguishes corruption from a torn tail, as recovery would.
+    /// Distinguishes corruption from a torn tail, as recovery would. Returns the segments that
+    /// recovery keeps.
     fn classify_corruption(
         &self,
         lane: &mut Vec<(&SegmentFile, SegmentCheck)>,
         report: &mut VerifyReport,
-    ) {
+    ) -> Vec<SegmentOutline> {
         let last_shutdown = if self.in_use {
             LastShutdown { clean: false, ..self.last_shutdown }
         } else {
@@ -325,6 +347,7 @@ impl LogInspector {
             before = Some(checked.outline);
             report.corruptions.extend(checked.corruptions);
         }
+        outlines[..left.keep].to_vec()
     }
 
     fn lanes(&self) -> impl Iterator<Item = &[SegmentFile]> {

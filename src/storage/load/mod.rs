@@ -3,6 +3,7 @@
 //! ```text
 //!  for each lane   scan the newest segments ─▶ truncate a torn tail (see `tail`)
 //!                  missing segments and unreadable headers among the others ─▶ corruption
+//!                  less at either end than the lane's bounds record ─▶ corruption
 //!  then threads    each scans a lane's segments, oldest first, applies the frames of its
 //!                  share of the lane's vnodes, and skips the others by their headers
 //! ```
@@ -21,6 +22,7 @@
 mod entries;
 pub mod inspect;
 pub(crate) mod key_file;
+mod missing_ends;
 mod rebuild;
 pub(super) mod replay;
 pub(super) mod torn_tail;
@@ -45,6 +47,7 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;
 use kvorum_runtime::{error, info, warn};
 
+use super::log::bounds::SegmentBounds;
 use super::log::scan::{
     AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix, was_closed,
 };
@@ -55,6 +58,7 @@ use super::log::{Log, LogLayout, SegmentInfo};
 use super::node_state::LastShutdown;
 use super::store::Store;
 
+use missing_ends::missing_ends;
 use rebuild::{VnodeShare, expected_keys, rebuild};
 use torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
 
@@ -86,8 +90,7 @@ pub struct RecoveryProgress {
 /// A kind of corruption in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Corruption {
-    /// This many consecutive segments are missing, starting at this one, although older and newer
-    /// ones exist.
+    /// This many consecutive segments are missing, starting at this one.
     Missing(u32),
     /// The segment's header is unreadable.
     Header,
@@ -132,6 +135,17 @@ pub struct CorruptRange {
     pub suspect: AffectedVnodes,
     /// The kind of corruption.
     pub corruption: Corruption,
+}
+
+impl CorruptRange {
+    /// The segment's path relative to the log directory.
+    pub fn segment_path(&self) -> String {
+        path_of(self.lane, self.segment)
+    }
+
+    fn is_in_segment_of(&self, other: &CorruptRange) -> bool {
+        (self.lane, self.segment, self.suspect) == (other.lane, other.segment, other.suspect)
+    }
 }
 
 impl fmt::Display for CorruptRange {
@@ -386,7 +400,10 @@ impl<'a> LaneReader<'a> {
         for view in self.log.segments(self.index()) {
             plan.push(self.open(view)?);
         }
-        self.truncate_torn_tail(last_shutdown, &mut plan, &mut report)?;
+        let bounds = SegmentBounds::of(self.log, self.index());
+        let found: Vec<SegmentOutline> = plan.iter().map(|segment| segment.outline).collect();
+        let durable = bounds.map_or(0, |bounds| bounds.durable);
+        self.truncate_torn_tail(last_shutdown, durable, &mut plan, &mut report)?;
         let mut before: Option<SegmentOutline> = None;
         for ReplaySegment { outline, head } in &plan {
             let SegmentOutline { number, len, .. } = *outline;
@@ -426,6 +443,13 @@ impl<'a> LaneReader<'a> {
         {
             self.report_lane_corruption(&mut report, number, len..len, Corruption::Truncated);
         }
+        let (lane, kept) = (self.home.lane, &found[..plan.len()]);
+        for damage in bounds.into_iter().flat_map(|it| missing_ends(lane, it, kept, last_shutdown))
+        {
+            if !report.corruptions.iter().any(|known| known.is_in_segment_of(&damage)) {
+                report.record(self.home.layout, damage);
+            }
+        }
         Ok((plan, report))
     }
 
@@ -464,10 +488,11 @@ impl<'a> LaneReader<'a> {
     }
 
     /// Removes what a crash left unfinished: the end of one of the newest segments, and all later
-    /// ones.
+    /// ones. Nothing below the packed position `durable` is torn.
     fn truncate_torn_tail(
         &self,
         last_shutdown: LastShutdown,
+        durable: u64,
         plan: &mut Vec<ReplaySegment>,
         report: &mut RecoveryReport,
     ) -> io::Result<()> {
@@ -475,8 +500,10 @@ impl<'a> LaneReader<'a> {
         // The surveyed segments, newest first.
         let mut seen: Vec<SegmentSurvey> = Vec::new();
         let left = find_torn_tail(last_shutdown, &outlines, |index| {
-            seen.push(self.survey(plan[index])?);
-            Ok::<_, io::Error>(seen[seen.len() - 1].clone())
+            let mut survey = self.survey(plan[index])?;
+            survey.record_durable(outlines[index].number, durable);
+            seen.push(survey.clone());
+            Ok::<_, io::Error>(survey)
         })?;
         let mut seen = seen.iter();
         // Remove the newest first, so that what remains is always a prefix of the log.

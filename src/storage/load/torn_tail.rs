@@ -22,6 +22,7 @@ use std::ops::Range;
 
 use crate::log::frame::FrameKind;
 use crate::log::frame::HEADER_SIZE;
+use crate::log::position::pack_position;
 use crate::log::segment::{read_durable_mark, read_txn_mark};
 use crate::node_state::LastShutdown;
 
@@ -89,6 +90,13 @@ impl SegmentSurvey {
                 self.txn = at..at.saturating_add(head).saturating_add(len);
             }
         }
+    }
+
+    /// Records that the lane is durable below the packed position `end`, as a Mark would. This is
+    /// the survey of the segment `number`.
+    pub(super) fn record_durable(&mut self, number: u32, end: u64) {
+        let durable = end.checked_sub(pack_position(number, 0));
+        self.durable = self.durable.max(durable.filter(|_| end > 0));
     }
 
     /// Number of intact frames.

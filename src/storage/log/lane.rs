@@ -33,6 +33,7 @@ use kvorum_runtime::thread;
 use kvorum_runtime::time::Instant;
 use kvorum_runtime::{error, warn};
 
+use super::bounds::{BoundsFile, SegmentBounds};
 use super::buffer::{BufferedRun, LaneBuffer, TxnFrames};
 use super::compaction_policy;
 use super::disk::{Disk, DiskFile, is_disk_full, reason};
@@ -255,6 +256,7 @@ pub(super) struct Lane {
     pub(crate) dir: PathBuf,
     pub(super) sync_watermark: SyncWatermark,
     pub(super) files: RwLock<BTreeMap<u32, OpenSegment>>,
+    pub(super) bounds: BoundsFile,
     /// The directory has an entry that is not durable yet.
     pub(super) is_dir_dirty: AtomicBool,
     pub(super) buffer: Mutex<LaneBuffer>,
@@ -272,12 +274,18 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    pub(crate) fn new(number: u16, log: &Path, files: BTreeMap<u32, OpenSegment>) -> Lane {
+    pub(super) fn new(
+        number: u16,
+        log: &Path,
+        files: BTreeMap<u32, OpenSegment>,
+        bounds: BoundsFile,
+    ) -> Lane {
         Lane {
             number,
             dir: log.join(segment::lane_dir(number)),
             sync_watermark: SyncWatermark::default(),
             files: RwLock::new(files),
+            bounds,
             is_dir_dirty: AtomicBool::new(false),
             buffer: Mutex::default(),
             writer: Mutex::default(),
@@ -319,14 +327,56 @@ impl Lane {
             self.written
                 .store(pack_position(number, SEGMENT_HEADER_SIZE as u32), Ordering::Release);
             self.sync_watermark.advance(self.written());
-            return Ok(());
+            return self.reset_bounds(number);
         }
         begun.map_err(io::Error::other)?;
         self.file(number)?.sync()?;
         self.is_dir_dirty.store(false, Ordering::Release);
         context.disk.sync_dir(&self.dir)?;
         self.sync_watermark.advance(self.written());
-        Ok(())
+        self.reset_bounds(number)
+    }
+
+    /// Claims the segments that there are, all of which are durable. `first` is the one that this
+    /// start begins, which has no file on a full disk.
+    fn reset_bounds(&self, first: u32) -> io::Result<()> {
+        let files = self.files.read();
+        let oldest = files.keys().next().map_or(first, |oldest| *oldest);
+        let end = files.last_key_value().map_or(0, |last| self.end_of(last));
+        drop(files);
+        self.bounds.reset(SegmentBounds::new(oldest, end))
+    }
+
+    fn end_of(&self, (&number, segment): (&u32, &OpenSegment)) -> u64 {
+        pack_position(number, self.len(segment) as u32)
+    }
+
+    /// Claims what is written, and what is durable below the packed position `durable`.
+    pub(super) fn advance_bounds(&self, durable: u64, must_sync: bool) {
+        // A failed fsync may have left a hole, which recovery must be free to treat as a tear.
+        if self.files.read().values().any(|segment| segment.sync_failed) {
+            return;
+        }
+        // A lane that starts on a full disk stands at the start of a segment that has no file.
+        let claimed = |end| match unpack_position(end).offset > SEGMENT_HEADER_SIZE as u32 {
+            true => end,
+            false => 0,
+        };
+        self.bounds.advance(claimed(durable), claimed(self.written()), must_sync);
+    }
+
+    /// Stops claiming a sealed segment at either end of the lane, so that it may be removed.
+    pub(super) fn release_segment(&self, number: u32) -> io::Result<()> {
+        let files = self.files.read();
+        let is_sealed = files.get(&number).is_some_and(|it| it.stage == SegmentStage::Sealed);
+        let previous_end = files.range(..number).next_back().map(|it| self.end_of(it));
+        let next = files.range(number + 1..).next().map(|(next, _)| *next);
+        drop(files);
+        match (previous_end, next) {
+            (None, next) if is_sealed => self.bounds.release_below(next.unwrap_or(number + 1)),
+            (Some(end), None) if is_sealed => self.bounds.release_after(end),
+            _ => Ok(()),
+        }
     }
 
     /// The number of this start's first segment. Removes unused preallocated segments and temporary

@@ -12,6 +12,7 @@
 //! See `lane` for lanes and the write path, and [`segment`] for the file format.
 
 mod append;
+pub mod bounds;
 pub(crate) mod buffer;
 pub(crate) mod compaction_policy;
 pub mod disk;
@@ -51,6 +52,7 @@ use kvorum_ring::slot::vnode_capacity;
 use kvorum_runtime::lock::{Mutex, RwLock};
 use kvorum_runtime::thread::Thread;
 
+use bounds::BoundsFile;
 use disk::{Disk, copy, remove_if_exists};
 use frame::{HEADER_SIZE, WalFrameHeader};
 use group_commit::CommitGroups;
@@ -213,7 +215,7 @@ impl Log {
             let path = dir.join(segment::lane_dir(number));
             disk.create_dir(&path)?;
             let files = list(&*disk, &path, &SegmentHeader { lane: number, ..head })?;
-            Ok(Lane::new(number, &dir, files))
+            Ok(Lane::new(number, &dir, files, BoundsFile::open(&disk, path)?))
         };
         let lanes = (0..lanes).map(open_lane).collect::<io::Result<_>>()?;
         let core = LogCore {
@@ -544,7 +546,8 @@ impl Log {
     /// # Errors
     /// The segment is not sealed or does not exist (`NotFound`), or the disk fails.
     pub fn truncate(&self, lane: usize, number: u32, len: u64) -> io::Result<()> {
-        let Lane { dir, files, .. } = &self.core.lanes[lane];
+        let Lane { dir, files, bounds, .. } = &self.core.lanes[lane];
+        bounds.release_after(pack_position(number, u32::try_from(len).unwrap_or(u32::MAX)))?;
         let mut files = files.write();
         let segment =
             files.get_mut(&number).filter(|segment| segment.stage == SegmentStage::Sealed);
@@ -571,6 +574,7 @@ impl Log {
     /// The segment is not sealed or does not exist (`NotFound`), or the disk fails.
     pub fn remove(&self, lane: usize, number: u32) -> io::Result<()> {
         let lane = &self.core.lanes[lane];
+        lane.release_segment(number)?;
         {
             let mut files = lane.files.write();
             let segment =
@@ -741,6 +745,7 @@ impl Log {
             let sealed =
                 lane.sync_watermark.wait_until(failures, || lane.is_sealed_below(u32::MAX));
             sealed.map_err(|error| LogError(error.text().to_owned()))?;
+            lane.advance_bounds(lane.written(), true);
         }
         Ok(())
     }

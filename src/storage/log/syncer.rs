@@ -132,12 +132,16 @@ impl LaneSyncer<'_> {
             match self.lane.sync_watermark.next_task(next_tick, self.retry_at, commit_delay) {
                 SyncTask::Stop => return,
                 SyncTask::Sync => self.round(true),
-                SyncTask::Seal => self.round(self.reappended_end > 0),
+                SyncTask::Seal => {
+                    self.round(self.reappended_end > 0);
+                    self.lane.advance_bounds(self.lane.sync_watermark.durable(), false);
+                }
                 SyncTask::Tick => {
                     next_tick = Instant::now() + tick;
                     self.write_leftovers();
                     let syncs = self.core.syncs_on_tick.load(Ordering::Acquire);
                     self.round(syncs || self.consecutive_failures > 0);
+                    self.lane.advance_bounds(self.lane.sync_watermark.durable(), false);
                 }
             }
         }

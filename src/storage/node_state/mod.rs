@@ -14,9 +14,12 @@
 //! - `lock`: locked by the running process, and contains its process id.
 
 pub mod absent_peers;
+mod checksum;
 pub mod cluster_identity;
 pub mod decommission;
 pub(crate) mod dir_lock;
+pub mod directory_record;
+mod file_check;
 mod last_backup;
 pub mod peer_addresses;
 pub mod peer_incarnations;
@@ -50,6 +53,7 @@ use super::log::disk::{FileMode, if_exists, is_disk_full, local_disk, trim_all};
 use absent_peers::AbsentPeers;
 use cluster_identity::{ClusterIdentity, RotatedIdentity};
 use dir_lock::{DirLock, lock};
+use file_check::{DamagedFiles, check_files, lasting_files_in};
 use state_file::{NodeStateFile, PartialRepair, format, parse};
 
 const FILE: &str = "life";
@@ -100,6 +104,8 @@ pub struct NodeState {
     identities: Vec<ClusterIdentity>,
     last_shutdown: LastShutdown,
     resumed: bool,
+    /// The files that were lately found missing or damaged.
+    pub damaged_files: DamagedFiles,
     _lock: DirLock,
 }
 
@@ -119,8 +125,7 @@ impl NodeState {
     ) -> io::Result<NodeState> {
         create_dir_durably(dir)?;
         let lock = lock(dir)?;
-        let before = read(dir)?;
-        let met = peer_incarnations::read(dir)?;
+        let mut before = read(dir)?;
         let layout = layout_of(dir, before.as_ref(), wanted)?;
         let recorded = before.as_ref().and_then(|state| state.rotated_identity.as_ref());
         let (seed, rotated_identity) =
@@ -132,6 +137,13 @@ impl NodeState {
                     wanted.cluster,
                 ))
             })?;
+        let damaged_files = before.as_mut().map(|state| check_files(dir, state)).transpose()?;
+        let met = peer_incarnations::read(dir)?;
+        let mut directory = before.as_ref().map(|old| old.directory.clone()).unwrap_or_default();
+        directory.files = lasting_files_in(dir);
+        if before.is_none() {
+            directory.topology_epoch = topology_file::read(dir)?.map_or(0, |it| it.epoch().0);
+        }
         let last_shutdown = before.as_ref().map_or(LastShutdown::NONE, last_shutdown_of);
         let boot = match &before {
             None => Boot(1),
@@ -154,7 +166,7 @@ impl NodeState {
         // still on other nodes.
         let complete = match &before {
             Some(state) => state.complete,
-            None => topology_file::read(dir)?.is_none(),
+            None => directory.topology_epoch == 0,
         };
         let damaged = before.as_ref().map_or_else(BTreeSet::new, |state| state.damaged.clone());
         let absent_peers =
@@ -183,6 +195,7 @@ impl NodeState {
             forked_at: before.as_ref().map_or(Hlc::ZERO, |old| old.forked_at),
             has_sole_copies: before.as_ref().is_some_and(|old| old.has_sole_copies),
             partial_repair: before.as_ref().map(|old| old.partial_repair).unwrap_or_default(),
+            directory,
         };
         if let Err(error) = write(dir, &state) {
             if !is_disk_full(&error) {
@@ -207,6 +220,7 @@ impl NodeState {
             identities: identities.to_vec(),
             last_shutdown,
             resumed: before.is_some(),
+            damaged_files: damaged_files.unwrap_or_default(),
             _lock: lock,
         })
     }
@@ -383,12 +397,12 @@ impl NodeState {
     /// The directory cannot be written. The previous topology stays.
     pub fn persist_topology(&self, topology: &Topology, new: &BTreeSet<VnodeId>) -> io::Result<()> {
         if !new.is_empty() {
-            self.update(|state| {
-                state.complete = false;
-                state.damaged.extend(new);
-            })?;
+            self.record_damaged_vnodes(new)?;
         }
-        topology_file::write(&self.dir, topology)
+        topology_file::write(&self.dir, topology)?;
+        // An earlier epoch is a lower bound too.
+        let _ = self.update(|state| state.directory.topology_epoch = topology.epoch().0);
+        Ok(())
     }
 
     /// Records that this node is not a member in the topology of `epoch`, which other nodes have
@@ -480,6 +494,17 @@ impl NodeState {
         self.update(|state| {
             state.machine_boot_id = host::boot_id();
             state.complete &= complete;
+            state.damaged.extend(damaged);
+        })
+    }
+
+    /// Records that these vnodes lack records until other replicas have restored them.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub fn record_damaged_vnodes(&self, damaged: &BTreeSet<VnodeId>) -> io::Result<()> {
+        self.update(|state| {
+            state.complete = false;
             state.damaged.extend(damaged);
         })
     }
@@ -606,6 +631,7 @@ impl NodeState {
         let _writes = self.state_writes.lock();
         let mut fresh = self.state_file();
         change(&mut fresh);
+        fresh.directory.files.extend(lasting_files_in(&self.dir));
         write(&self.dir, &fresh)?;
         reserve_replacement(&self.dir, FILE);
         *self.state_file.lock() = fresh;
@@ -622,12 +648,14 @@ pub fn require_together(dir: &Path) -> io::Result<()> {
     replace(dir, TOGETHER, "")
 }
 
-/// Whether a data directory has a topology that is newer than the one from the flags.
+/// Whether a data directory has a topology that is newer than the one from the flags. Its file may
+/// be lost or damaged, which [`NodeState::open`] handles.
 ///
 /// # Errors
-/// The file cannot be read.
+/// The state file cannot be read.
 pub fn has_topology(dir: &Path) -> io::Result<bool> {
-    Ok(topology_file::read(dir)?.is_some())
+    let is_recorded = read(dir)?.is_some_and(|state| state.directory.topology_epoch > 0);
+    Ok(is_recorded || local_disk().exists(&dir.join(topology_file::FILE)))
 }
 
 /// Prepares the data directory of a node that joins a running cluster. The node starts with this
@@ -654,9 +682,10 @@ pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
 pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
     let path = dir.join(FILE);
     let Some(text) = read_text(&path)? else { return Ok(None) };
-    let state = parse(&text).ok_or_else(|| {
+    let state = parse(&text).filter(|_| checksum::is_valid(&text)).ok_or_else(|| {
         io::Error::other(format!(
-            "{}: invalid node state file, or written by another version",
+            "{}: invalid node state file, or written by another version; restore the file, or \
+             start with an empty data directory",
             path.display()
         ))
     })?;
@@ -668,7 +697,7 @@ pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
 /// # Errors
 /// The directory cannot be written. The previous file stays.
 pub fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
-    replace(dir, FILE, format(state))
+    replace(dir, FILE, checksum::insert(&format(state)))
 }
 
 /// Keeps space for the next [`replace`] of a file that must be written before a link is used or

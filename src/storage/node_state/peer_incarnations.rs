@@ -9,11 +9,14 @@
 //!
 //! ```text
 //! kvorum-met 1
+//! n1 start 0 boot 0 mark 000000001c291ca3     the CRC-32 of the lines below
 //! n1 start 4 boot 2 mark 00c0ffee00c0ffee
 //! n3 start 12 boot 7 mark 5ca1ab1e5ca1ab1e
 //! ```
 //!
-//! A missing file means that no peer has been seen yet.
+//! A missing file means that no peer has been seen yet. A wrong entry would make an intact peer
+//! recover, hence the checksum. Earlier releases take its line for an entry, which the next one
+//! replaces.
 
 use std::io;
 use std::path::Path;
@@ -48,14 +51,29 @@ fn format(incarnations: &IncarnationTable) -> String {
         format!("{node} start {start} boot {} mark {nonce:016x}\n", boot.0)
     };
     let lines: String = incarnations.iter().map(line).collect();
-    format!("{HEAD}\n{lines}")
+    let check =
+        Incarnation { nonce: crc32fast::hash(lines.as_bytes()).into(), ..Default::default() };
+    let check = incarnations.iter().next().map(|(node, _)| line((node, &check)));
+    format!("{HEAD}\n{}{lines}", check.unwrap_or_default())
+}
+
+/// Whether `bytes` are a valid content of the file.
+pub(super) fn is_valid(bytes: &[u8]) -> bool {
+    str::from_utf8(bytes).is_ok_and(|text| parse(text).is_some())
 }
 
 fn parse(text: &str) -> Option<IncarnationTable> {
     // Reject a truncated file, which would omit known incarnations.
     let mut lines = text.strip_suffix('\n')?.split('\n');
     (lines.next()? == HEAD).then_some(())?;
-    lines.map(parse_line).collect()
+    let mut entries: Vec<_> = lines.map(parse_line).collect::<Option<_>>()?;
+    // No start has the number 0.
+    if let Some((_, check)) = entries.first().filter(|(_, first)| first.start == 0) {
+        let covered = text.splitn(3, '\n').nth(2)?;
+        (check.nonce == u64::from(crc32fast::hash(covered.as_bytes()))).then_some(())?;
+        entries.remove(0);
+    }
+    Some(entries.into_iter().collect())
 }
 
 fn parse_line(line: &str) -> Option<(NodeId, Incarnation)> {
@@ -73,6 +91,7 @@ mod tests {
     use super::*;
 
     const TEXT: &str = "kvorum-met 1\n\
+                        n1 start 0 boot 0 mark 00000000d485907d\n\
                         n1 start 4 boot 2 mark 00c0ffee00c0ffee\n\
                         n300 start 12 boot 7 mark 5ca1ab1e5ca1ab1e\n";
 
@@ -96,12 +115,27 @@ mod tests {
     }
 
     #[test]
+    fn no_flipped_bit_changes_an_entry() {
+        for bit in 0..8 * TEXT.len() {
+            let mut bytes = TEXT.as_bytes().to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let read = str::from_utf8(&bytes).ok().and_then(parse);
+            assert!(read.is_none_or(|read| read == incarnations()), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn earlier_release_reads_the_entries_without_the_checksum() {
+        let lines = TEXT.lines().skip(1).map(|line| parse_line(line).unwrap());
+        assert_eq!(IncarnationTable::from_iter(lines), incarnations());
+    }
+
+    #[test]
     fn truncated_or_foreign_file_is_rejected_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         let cuts = (0..TEXT.len()).map(|cut| TEXT[..cut].to_owned());
-        // Truncation at the end of a line goes undetected, which is why the file is replaced
-        // atomically.
-        let cuts = cuts.filter(|text| !text.ends_with('\n'));
+        // The first line alone is an empty table.
+        let cuts = cuts.filter(|text| text != "kvorum-met 1\n");
         let others =
             ["kvorum-met 2\n", "kvorum-life 3\n", "kvorum-met 1\n\n", "kvorum-met 1\nn1\n"];
         for text in cuts.chain(others.map(str::to_owned)) {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! kvorum-life 3
+//! check 1c291ca3        of the other lines ([`super::checksum`])
 //! boot 7
 //! start 12              number of starts from this directory; never repeats
 //! clean no
@@ -24,6 +25,7 @@
 //! forked 1a2b3c4d5e60000    the timestamp at which the node learned of that fork
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])
 //! clusters 00c0ffee00c0ffee 0badcafe0badcafe
+//! node 3                and further lines about the directory ([`super::directory_record`])
 //! ```
 //!
 //! Corruption is recorded here because compaction may remove the corrupt segment, and with it the
@@ -46,6 +48,7 @@ use kvorum_membership::lineage::{Continuity, Lineage};
 
 use super::absent_peers::AbsentPeers;
 use super::cluster_identity::RotatedIdentity;
+use super::directory_record::DirectoryRecord;
 
 const HEAD_WITH_DOCUMENTS: &str = "kvorum-life 4\n";
 pub(super) const HEAD: &str = "kvorum-life 3\n";
@@ -93,6 +96,8 @@ pub struct NodeStateFile {
     pub has_sole_copies: bool,
     /// The unfinished repairs.
     pub partial_repair: PartialRepair,
+    /// Whose directory it is, and which files it must have.
+    pub directory: DirectoryRecord,
 }
 
 /// The repairs that have changed some keys and are not over.
@@ -135,6 +140,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         has_sole_copies,
         partial_repair,
         passes_actor_on,
+        directory,
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
     let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
@@ -185,7 +191,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         let clusters: String = clusters.iter().map(|cluster| format!(" {cluster:016x}")).collect();
         text += &format!("seed {:016x}\nclusters{clusters}\n", seed.0);
     }
-    text
+    text + &directory.lines()
 }
 
 /// Parses the file's text; `None` if it is corrupt or has an unknown format.
@@ -216,6 +222,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             has_sole_copies: false,
             partial_repair: PartialRepair::default(),
             passes_actor_on: false,
+            directory: DirectoryRecord::default(),
         });
     }
     let marked = text.strip_prefix(HEAD).or_else(|| text.strip_prefix(HEAD_WITH_DOCUMENTS));
@@ -271,6 +278,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             is_remote: flag("remote") == Some(true),
         },
         passes_actor_on: flag("heir") == Some(true),
+        directory: DirectoryRecord::parse(value)?,
     })
 }
 
@@ -288,7 +296,7 @@ fn marked_starts(last: u32, marks: &str) -> Option<StartHistory> {
 }
 
 /// Parses space-separated hexadecimal numbers.
-fn parse_hex_list(text: &str) -> Option<Vec<u64>> {
+pub(super) fn parse_hex_list(text: &str) -> Option<Vec<u64>> {
     text.split(' ').map(|number| u64::from_str_radix(number, 16).ok()).collect()
 }
 
@@ -310,6 +318,7 @@ mod tests {
             has_sole_copies: false,
             partial_repair: PartialRepair::default(),
             passes_actor_on: false,
+            directory: DirectoryRecord::default(),
             boot: Boot(7),
             starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
             clean: false,

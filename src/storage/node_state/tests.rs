@@ -268,11 +268,11 @@ fn older_formats_are_read_and_replaced() {
         let (machine, mark) = (host::boot_id(), node_state.incarnation().nonce);
         assert_eq!(
             text,
-            format!(
+            checksum::insert(&format!(
                 "kvorum-life 3\nboot 41\nstart {start}\nclean no\nwhole yes\n\
                      machine {machine}\nvnodes 256\nlanes 4\ncluster 0000000000c0ffee\n\
                      marks {mark:016x}\nstamp {stamp}\n"
-            )
+            ))
         );
     }
 }
@@ -311,5 +311,26 @@ fn corrupt_state_file_is_rejected_and_kept() {
         fs::write(dir.path().join(FILE), &text).unwrap();
         assert!(open_state(dir.path()).is_err(), "{text:?}");
         assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), text);
+    }
+}
+
+#[test]
+fn no_flipped_bit_or_truncation_changes_what_the_state_file_says() {
+    let dir = tempfile::tempdir().unwrap();
+    let node_state = open_state(dir.path()).unwrap();
+    node_state.record_lineage(Lineage { fork: 7 << 48, ..Lineage::default() }, Hlc(9)).unwrap();
+    let path = dir.path().join(FILE);
+    let (intact, bytes) = (node_state.state_file(), fs::read(&path).unwrap());
+    let flips = (0..8 * bytes.len()).map(|bit| {
+        let mut flipped = bytes.clone();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        flipped
+    });
+    for damaged in flips.chain((0..bytes.len()).map(|end| bytes[..end].to_vec())) {
+        fs::write(&path, &damaged).unwrap();
+        if let Ok(Some(found)) = read(dir.path()) {
+            let (machine_boot_id, stamp) = (intact.machine_boot_id.clone(), intact.stamp.clone());
+            assert_eq!(NodeStateFile { machine_boot_id, stamp, ..found }, intact);
+        }
     }
 }

@@ -82,7 +82,7 @@ fn format(topology: &Topology) -> Vec<u8> {
     [HEAD, &crc, &document].concat()
 }
 
-fn parse(bytes: &[u8]) -> Option<Topology> {
+pub(super) fn parse(bytes: &[u8]) -> Option<Topology> {
     let (crc, document) = bytes.strip_prefix(HEAD)?.split_first_chunk::<4>()?;
     if crc32fast::hash(document) != u32::from_le_bytes(*crc) {
         return None;

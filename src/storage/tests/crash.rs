@@ -541,6 +541,10 @@ fn every_bit_flip_is_reported() {
             let what = format!("{}, bit {bit}, {last_shutdown:?}", path.display());
             let corrupted = disk.fork();
             corrupted.flip(path, bit);
+            if bit % 2 == 0 {
+                // Only then can the tail be torn.
+                corrupted.remove(&path.with_file_name("bounds")).unwrap();
+            }
             let report = check_corrupted(&corrupted, &states, last_shutdown, &what);
             // A mark may be lost without affecting any vnode.
             let is_reported = !report.damaged.is_empty() || !report.torn_tails.is_empty();
@@ -567,6 +571,9 @@ fn every_truncation_is_reported() {
                 corrupted.set_bytes(path, &bytes[..end]);
                 let is_last = path == &paths[paths.len() - 1];
                 if is_last && last_shutdown != CLEAN {
+                    let report = check_corrupted(&corrupted.fork(), &states, last_shutdown, &what);
+                    assert!(!report.damaged.is_empty(), "{what}");
+                    corrupted.remove(&path.with_file_name("bounds")).unwrap();
                     check_shortened(&corrupted, &states, last_shutdown, &what);
                 } else {
                     let report = check_corrupted(&corrupted, &states, last_shutdown, &what);
@@ -580,7 +587,8 @@ fn every_truncation_is_reported() {
     assert!(tried > 2_000, "{tried}");
 }
 
-/// After a crash, a shortened last segment is normal: the result is an earlier state.
+/// After a crash, a shortened last segment is normal beyond the lane's bounds: the result
+/// is an earlier state.
 fn check_shortened(
     disk: &SimDisk,
     states: &VnodeHistories,

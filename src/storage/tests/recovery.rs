@@ -179,6 +179,23 @@ fn missing_segment_damages_its_lane() {
 }
 
 #[test]
+fn missing_oldest_or_newest_segment_damages_its_lane() {
+    for is_oldest in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        written(dir.path());
+        let newest = open(dir.path(), 1_000).segments(1).last().unwrap().number;
+        let lost = if is_oldest { 1 } else { newest };
+        fs::remove_file(segment_path(dir.path(), 1, lost)).unwrap();
+        for last_shutdown in [CLEAN, KILLED, CRASHED] {
+            let (_, report) = recovered(&open(dir.path(), 1_000), last_shutdown);
+            assert_eq!(report.damaged, lane_vnodes(1));
+            let damage = report.corruptions.last().unwrap();
+            assert_eq!((damage.segment, damage.corruption), (lost, Corruption::Missing(1)));
+        }
+    }
+}
+
+#[test]
 fn corrupt_header_is_reported_and_frames_are_replayed() {
     let dir = tempfile::tempdir().unwrap();
     let before = written(dir.path());

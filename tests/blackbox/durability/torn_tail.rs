@@ -41,6 +41,8 @@ fn tear(data_dir: &Path) {
             at += FRAME_HEADER_SIZE + size;
         }
         if let Some(last) = last {
+            // The node may have recorded that frame, which only a reboot would excuse.
+            fs::remove_file(path.with_file_name("bounds")).expect("the lane's bounds");
             let file = OpenOptions::new().write(true).open(path).expect("a segment");
             return file.set_len(last as u64).expect("it is truncated");
         }

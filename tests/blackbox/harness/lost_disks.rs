@@ -111,6 +111,7 @@ impl LostDisksRun<'_> {
             self.write_for(duration);
         }
         self.change_nodes(true)?;
+        self.merge_foreign_directories()?;
         self.check()?;
         self.totals.add("rounds", 1);
         self.nodes.check_logs()
@@ -251,6 +252,24 @@ impl LostDisksRun<'_> {
             memmem::find_iter(file, MARKER).filter_map(|at| file.get(at..at + TEXT_LEN))
         });
         found.map(|text| String::from_utf8_lossy(text).into_owned()).collect()
+    }
+
+    /// Merges the directories from before a time in which all nodes ran empty, as the status advises.
+    fn merge_foreign_directories(&self) -> Result<(), String> {
+        let ids = self.nodes.ids();
+        eventually("no directory is foreign", WITHIN, || {
+            for (&id, other) in ids.iter().flat_map(|id| ids.iter().map(move |other| (id, other))) {
+                if self.nodes.request(id, &format!("KV.CLUSTER MERGE n{other}")).is_ok() {
+                    self.nodes.log(&format!("n{id} merges the directory of n{other}"));
+                    self.totals.add("merged directories", 1);
+                }
+            }
+            ids.iter().try_for_each(|&id| {
+                let problems = self.nodes.request(id, "KV.DIAGNOSE")?.text();
+                let is_apart = ["no history", "unreachable"].iter().any(|it| problems.contains(it));
+                if is_apart { Err(problems) } else { Ok(()) }
+            })
+        })
     }
 
     /// Recovers the group if it has stopped, as an operator would. That accepts the loss of writes.

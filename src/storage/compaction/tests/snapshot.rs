@@ -53,6 +53,7 @@ fn node_state_file() -> NodeStateFile {
         machine_boot_id: "here".to_owned(),
         layout: Some(LAYOUT),
         rotated_identity: None,
+        directory: Default::default(),
     }
 }
 

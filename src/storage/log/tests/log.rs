@@ -655,7 +655,9 @@ fn closed_log_is_durable_trimmed_and_rejects_writes() {
     assert!(log.sync().is_err() && log.roll().is_err());
     drop(log);
     disk.power_cut_prefix(0);
-    assert_eq!(disk.paths(), [path(0, 1), path(1, 1)]);
+    let mut segments = disk.paths();
+    segments.retain(|path| !path.ends_with("bounds"));
+    assert_eq!(segments, [path(0, 1), path(1, 1)]);
     assert_eq!(survivors(&disk), [b"last"]);
     let log = started(&disk, FsyncPolicy::No);
     assert_eq!(put(&log, 0, b"more").unwrap().segment, 2);

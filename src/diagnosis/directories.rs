@@ -1,0 +1,45 @@
+//! Problems of data directories: missing or damaged files, and the directory of another cluster.
+
+use kvorum_base::id::NodeId;
+
+use super::availability::outages_without;
+use super::facts::ClusterFacts;
+use super::problem::{Problem, ProblemKind, Severity};
+use super::wording::names;
+
+/// All problems of this module.
+pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
+    let damaged = facts.reports().filter(|(_, report)| !report.damaged_files.is_empty());
+    let damaged =
+        damaged.map(|(member, report)| files_damaged(member.node(), &report.damaged_files));
+    damaged.chain(facts.foreign.iter().map(|node| foreign_directory(facts, *node))).collect()
+}
+
+fn files_damaged(node: NodeId, files: &[String]) -> Problem {
+    let summary = format!("Files of {node} were missing or damaged: {}.", files.join(", "));
+    Problem::new(ProblemKind::FilesDamaged, Severity::Warning, summary)
+        .effect("Its peers restore what they have. This notice ends after an hour.")
+        .advice("Check its disk, and that no program or person removes its files.")
+}
+
+fn foreign_directory(facts: &ClusterFacts, node: NodeId) -> Problem {
+    let summary = format!(
+        "The data directory of {node} shares no history with that of {}.",
+        names(&facts.nodes(|member| member.is_linked()))
+    );
+    Problem::new(ProblemKind::ForeignDirectory, Severity::Warning, summary)
+        .effect(format!("{node} stays apart, and changes nothing on the others."))
+        .stopping(outages_without(facts, &[node].into()))
+        .advice("If the other nodes run without their volumes, start them on those.")
+        .step(
+            "If the directory is of another cluster, stop the node, and start it on its own or an \
+             empty one:",
+            [facts.start_command(node)],
+        )
+        .step(
+            "Or merge the two for good. Newer values replace older ones, and the users and \
+             keyspaces of the side with more changes prevail. A linear keyspace then stops until \
+             it is recovered from one side's log:",
+            [format!("kvorum cluster merge {node}")],
+        )
+}

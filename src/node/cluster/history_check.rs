@@ -1,0 +1,187 @@
+//! Keeps this node apart from peers whose data directories share no
+//! [history](kvorum_membership::history) with its own. Such a peer gets no link, and its gossip is
+//! ignored, so it counts as down.
+//!
+//! Invariant: the lock is never held while the disk is written, because the gossip thread takes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvorum_base::id::NodeId;
+use kvorum_membership::history::{History, HistoryClaim, HistoryStage};
+use kvorum_ring::topology::MEMBERS_MAX;
+use kvorum_runtime::lock::{Mutex, MutexGuard};
+use kvorum_runtime::time::Instant;
+use kvorum_runtime::{debug, host, warn};
+use kvorum_storage::node_state::NodeState;
+
+use crate::common::clock;
+
+/// A foreign node that has been silent for this long is reported as down instead.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+
+/// The history of this node's directory, and the claims of the nodes that it has heard.
+#[derive(Debug)]
+pub(crate) struct HistoryCheck {
+    node_state: Arc<NodeState>,
+    claims: Mutex<KnownClaims>,
+}
+
+#[derive(Debug)]
+struct KnownClaims {
+    own: HistoryClaim,
+    /// Each with the time at which its node was last heard. No verdict is stored, since this
+    /// node's history may grow.
+    others: BTreeMap<NodeId, (HistoryClaim, Instant)>,
+}
+
+impl KnownClaims {
+    fn is_foreign(&self, node: NodeId) -> bool {
+        self.others.get(&node).is_some_and(|(claim, _)| self.own.is_foreign_to(claim))
+    }
+
+    fn record(&mut self, node: NodeId, claim: Option<&HistoryClaim>) {
+        self.others.remove(&node);
+        // Nodes that are no members can be any number.
+        if self.others.len() >= 2 * MEMBERS_MAX {
+            self.others.retain(|_, (_, heard_at)| heard_at.elapsed() < SILENCE_MAX);
+        }
+        if let Some(claim) = claim.filter(|_| self.others.len() < 2 * MEMBERS_MAX) {
+            self.others.insert(node, (claim.clone(), Instant::now()));
+        }
+    }
+}
+
+fn begin_history(stage: HistoryStage, peers: BTreeSet<NodeId>) -> History {
+    // A start fails anyway without the system's random source.
+    let random = host::random_u64().unwrap_or_default() as u32;
+    History::begin(stage, peers, clock::now(), random)
+}
+
+impl HistoryCheck {
+    /// Loads the history of `node`, or begins one.
+    pub(super) fn new(
+        node_state: &Arc<NodeState>,
+        node: NodeId,
+        members: &[NodeId],
+    ) -> HistoryCheck {
+        let stage =
+            if node_state.is_resumed() { HistoryStage::Upgraded } else { HistoryStage::New };
+        let peers = members.iter().copied().filter(|member| *member != node).collect();
+        let history = node_state.directory().history.unwrap_or_else(|| begin_history(stage, peers));
+        let own = HistoryClaim { node, lineage: node_state.lineage(), history };
+        let claims = Mutex::new(KnownClaims { own, others: BTreeMap::new() });
+        HistoryCheck { node_state: node_state.clone(), claims }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, KnownClaims> {
+        let lineage = self.node_state.lineage();
+        let mut claims = self.claims.lock();
+        claims.own.lineage = lineage;
+        claims
+    }
+
+    /// Begins a new history, for a directory that has nothing of its earlier one.
+    pub(crate) fn begin_again(&self, peers: BTreeSet<NodeId>) {
+        self.lock().own.history = begin_history(HistoryStage::New, peers);
+    }
+
+    /// What this node says about its directory.
+    pub(crate) fn own_claim(&self) -> HistoryClaim {
+        self.lock().own.clone()
+    }
+
+    /// Records the claim in a handshake or hello of `node`. Returns whether that is foreign.
+    pub(crate) fn on_claim(&self, node: NodeId, claim: Option<&HistoryClaim>) -> bool {
+        let mut claims = self.lock();
+        claims.record(node, claim);
+        claim.is_some_and(|claim| claims.own.is_foreign_to(claim))
+    }
+
+    /// Pools the ids with a linked peer. Returns whether this node's history has changed, or `None`
+    /// if the peer is foreign.
+    pub(crate) fn on_linked(&self, node: NodeId, claim: Option<&HistoryClaim>) -> Option<bool> {
+        let mut claims = self.lock();
+        claims.record(node, claim);
+        if claim.is_some_and(|claim| claims.own.is_foreign_to(claim)) {
+            return None;
+        }
+        let before = claims.own.history.clone();
+        claims.own.history.on_linked(claim);
+        Some(claims.own.history != before)
+    }
+
+    /// Records a heartbeat of `node`. Returns whether it may be used.
+    pub(crate) fn admit_heartbeat(&self, node: NodeId) -> bool {
+        let mut claims = self.lock();
+        claims.others.entry(node).and_modify(|(_, heard_at)| *heard_at = Instant::now());
+        !claims.is_foreign(node)
+    }
+
+    /// Forgets the claim of a node whose process is gone.
+    pub(crate) fn on_refused(&self, node: NodeId) {
+        self.lock().record(node, None);
+    }
+
+    /// Decides whether to fetch the later topology of a node that is no member here. `peers` are
+    /// the other members. If they and this node have all run empty, that node has the older
+    /// history, and is met for the first time.
+    pub(crate) fn admit_unknown(&self, claim: &HistoryClaim, peers: &[NodeId]) -> bool {
+        let mut claims = self.lock();
+        claims.record(claim.node, Some(claim));
+        if !claims.own.is_foreign_to(claim) {
+            return true;
+        }
+        let has_company = peers.is_empty() || peers.iter().any(|it| claims.others.contains_key(it));
+        let is_admitted = has_company
+            && !peers.iter().any(|peer| claims.is_foreign(*peer))
+            && claim.history.is_older_than(&claims.own.history);
+        if is_admitted {
+            claims.own.history.unmet.insert(claim.node);
+        }
+        is_admitted
+    }
+
+    /// The running nodes whose directories are foreign to this one.
+    pub(crate) fn foreign_nodes(&self) -> BTreeSet<NodeId> {
+        let claims = self.lock();
+        let heard = claims.others.iter().filter(|(_, (_, at))| at.elapsed() < SILENCE_MAX);
+        heard.map(|(node, _)| *node).filter(|node| claims.is_foreign(*node)).collect()
+    }
+
+    /// Lets the foreign `node` link, which merges its data. Returns `false` if it is not foreign.
+    pub(crate) fn merge(&self, node: NodeId) -> bool {
+        let is_foreign = self.foreign_nodes().contains(&node);
+        let KnownClaims { own, others } = &mut *self.lock();
+        let Some((claim, _)) = others.get(&node).filter(|_| is_foreign) else { return false };
+        warn!(%node, "an operator has accepted a foreign data directory; merging its data");
+        own.history.adopt(&claim.history);
+        true
+    }
+
+    pub(crate) fn is_persisted(&self) -> bool {
+        self.node_state.directory().history == Some(self.own_claim().history)
+    }
+
+    /// Writes the history if it has changed. A node with a full disk must stay linked, so a failure
+    /// is left to the next call. The caller holds the `link_up_lock`.
+    pub(crate) fn persist(&self) {
+        let HistoryClaim { node, history, .. } = self.own_claim();
+        if !self.is_persisted()
+            && let Err(why) = self.node_state.record_identity(node, history)
+        {
+            debug!(%why, "cannot persist the directory's history; retrying");
+        }
+    }
+}
+
+/// Why the link between two foreign nodes is rejected. Both produce the same text.
+pub(super) fn describe_foreign(me: NodeId, peer: NodeId) -> String {
+    format!(
+        "the data directories of {} and {} share no history: one is of another cluster, or all \
+         nodes have run without their volumes; see kvorum status",
+        me.min(peer),
+        me.max(peer)
+    )
+}

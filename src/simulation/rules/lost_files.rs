@@ -1,0 +1,232 @@
+//! A node notices which files it lacks, and whatever happens to one of them costs the others
+//! nothing.
+
+use std::path::{Path, PathBuf};
+
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+use kvorum_storage::log::disk::local_disk;
+
+use super::{
+    EVENTUAL, FILLERS, QUORUM, VNODES, WITHIN, await_equal, replica_size, run, run_each, settle,
+    start, try_run,
+};
+
+/// What happens to a file.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum FileFault {
+    Removed,
+    Emptied,
+    Halved,
+    /// The lowest bit of the last byte but one, which is a digit in the files of text.
+    Flipped,
+}
+
+impl FileFault {
+    fn apply(self, cluster: &Cluster, node: usize, name: &str) {
+        let mut bytes = cluster.read_file(node, name).unwrap_or_else(|| panic!("no {name}"));
+        match self {
+            FileFault::Removed => {
+                let name = PathBuf::from(name);
+                return cluster
+                    .run_on(node, move |dir| local_disk().remove(&dir.join(name)).unwrap());
+            }
+            FileFault::Emptied => bytes.clear(),
+            FileFault::Halved => bytes.truncate(bytes.len() / 2),
+            FileFault::Flipped => *bytes.iter_mut().nth_back(1).expect("two bytes") ^= 1,
+        }
+        cluster.write_file(node, name, &bytes);
+    }
+}
+
+fn remove_dir(cluster: &Cluster, node: usize, name: &'static str) {
+    cluster.run_on(node, move |dir: &Path| local_disk().remove_dir(&dir.join(name)).unwrap());
+}
+
+fn stop(cluster: &mut Cluster, node: usize, is_clean: bool) {
+    match is_clean {
+        true => assert!(cluster.terminate(node).success()),
+        false => cluster.kill(node),
+    }
+}
+
+/// Gives n3 three more segments with keys, and stops it. Each start begins a segment.
+fn write_segments(cluster: &mut Cluster, prefix: &str, is_clean: bool) {
+    for nth in 0..3 {
+        if nth > 0 {
+            stop(cluster, 3, true);
+            cluster.restart(3);
+        }
+        run_each(cluster, 1, 0..FILLERS / 4, &format!("SET {prefix}:{nth}:# 1"));
+    }
+    // The watermarks then pass all of these keys.
+    run_each(cluster, 1, 0..FILLERS, "SET gone:# 1");
+    run_each(cluster, 1, 0..FILLERS, "DEL gone:#");
+    settle();
+    stop(cluster, 3, is_clean);
+}
+
+const KEYS_PER_ROUND: usize = 3 * FILLERS / 4;
+
+fn await_report(cluster: &Cluster, text: &str) {
+    until(text, WITHIN, || {
+        let problems = try_run(cluster, 1, "KV.DIAGNOSE").text();
+        if problems.contains(text) { Ok(()) } else { Err(problems) }
+    });
+}
+
+#[test]
+fn missing_or_shortened_segment_is_restored_from_the_peers() {
+    use FileFault::{Emptied, Halved, Removed};
+    fn in_segment(cluster: &Cluster, from_newest: usize, fault: FileFault) {
+        let segments = cluster.segments(3, "log");
+        fault.apply(cluster, 3, &segments[(segments.len() - 1).saturating_sub(from_newest)]);
+    }
+    const FAULTS: [fn(&Cluster); 7] = [
+        |cluster| in_segment(cluster, usize::MAX, Removed),
+        |cluster| in_segment(cluster, 0, Removed),
+        |cluster| in_segment(cluster, 0, Emptied),
+        |cluster| remove_dir(cluster, 3, "log/lane-00"),
+        |cluster| in_segment(cluster, 0, Halved),
+        |cluster| remove_dir(cluster, 3, "log"),
+        |cluster| in_segment(cluster, 1, Removed),
+    ];
+    simulate(|| {
+        for (quorum, is_clean) in [(EVENTUAL, true), (QUORUM, false)] {
+            let cluster = &mut start(3, quorum, "");
+            for (round, fault) in FAULTS.iter().enumerate() {
+                write_segments(cluster, &round.to_string(), is_clean);
+                fault(cluster);
+                cluster.restart(3);
+                await_report(cluster, "Files of n3 were missing or damaged: log/lane-00/");
+                await_equal(cluster);
+                let count = Value::Integer(((round + 1) * KEYS_PER_ROUND) as i64);
+                (1..=3).for_each(|node| assert_eq!(replica_size(cluster, node), count, "{round}"));
+            }
+        }
+    });
+}
+
+#[test]
+fn linear_log_without_its_first_or_last_segment_is_replaced_by_a_copy() {
+    simulate(|| {
+        for is_oldest in [true, false] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            run(cluster, 1, "KV.KEYSPACE CREATE bank: LEVEL linear");
+            write_segments(cluster, "bank", is_oldest);
+            let segments = cluster.segments(3, "linear");
+            let lost = if is_oldest { segments.first() } else { segments.last() };
+            FileFault::Removed.apply(cluster, 3, lost.expect("a segment"));
+            cluster.restart(3);
+            await_report(cluster, "Files of n3 were missing or damaged: linear/");
+            settle();
+            cluster.kill(1);
+            assert_eq!(run(cluster, 3, "EXISTS bank:0:0 bank:2:0"), Value::Integer(2));
+        }
+    });
+}
+
+/// The previous release writes `life` without the lines that it does not know, and compacts the
+/// log without changing its bounds.
+#[test]
+fn directory_that_an_earlier_release_ran_last_is_taken_as_found() {
+    simulate(|| {
+        let cluster = &mut start(1, (1, 1, 1), "");
+        stop(cluster, 1, true);
+        cluster.restart(1);
+        run(cluster, 1, "SET key kept");
+        stop(cluster, 1, true);
+        let life = String::from_utf8(cluster.read_file(1, "life").unwrap()).unwrap();
+        let is_known = |line: &&str| !line.starts_with("check ") && !line.starts_with("bounds ");
+        let life = String::from_iter(life.split_inclusive('\n').filter(is_known));
+        cluster.write_file(1, "life", life.as_bytes());
+        FileFault::Removed.apply(cluster, 1, &cluster.segments(1, "log")[0]);
+        cluster.restart(1);
+        assert_eq!(run(cluster, 1, "GET key"), Value::bulk("kept"));
+        assert_eq!(run(cluster, 1, "KV.DIAGNOSE"), Value::Array(Vec::new()));
+    });
+}
+
+/// Starts n3 on a damaged file. If it refuses, it must name that, and gets the `intact` one back.
+fn start_or_repair(cluster: &mut Cluster, name: &str, intact: &[u8]) {
+    let logged = cluster.log_text(3).len();
+    cluster.launch(3);
+    settle();
+    if let Some((_, why)) = cluster.log_text(3)[logged..].split_once("cannot serve") {
+        assert!(why.contains(name), "{name}: {why}");
+        cluster.await_exit(3);
+        cluster.write_file(3, name, intact);
+        cluster.launch(3);
+    }
+    cluster.await_node(3);
+}
+
+#[test]
+fn damaged_or_older_metadata_file_costs_the_other_nodes_nothing() {
+    use FileFault::{Emptied, Flipped, Halved, Removed};
+    const FILES: [&str; 8] =
+        ["life", "met", "topology", "group", "users", "resumed", "moved", "log/lane-00/bounds"];
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "");
+        let change = |cluster: &Cluster, name: &str| {
+            run(cluster, 1, &format!("KV.KEYSPACE CREATE {name}: LEVEL linear"));
+            run(cluster, 1, &format!("ACL SETUSER {name}"));
+            run(cluster, 1, &format!("SET {name}:key 1"));
+        };
+        change(cluster, "first");
+        settle();
+        stop(cluster, 3, true);
+        let older = FILES.map(|name| cluster.read_file(3, name).expect(name));
+        cluster.restart(3);
+        change(cluster, "second");
+        write_segments(cluster, "key", true);
+        for (name, older) in FILES.into_iter().zip(older) {
+            for fault in [Some(Removed), Some(Emptied), Some(Halved), Some(Flipped), None] {
+                let intact = cluster.read_file(3, name).expect(name);
+                match fault {
+                    Some(fault) => fault.apply(cluster, 3, name),
+                    None => cluster.write_file(3, name, &older),
+                }
+                start_or_repair(cluster, name, &intact);
+                let case = format!("{name}, {fault:?}");
+                if ["met", "topology", "group"].contains(&name) && fault.is_some() {
+                    await_report(cluster, &format!("Files of n3 were missing or damaged: {name}"));
+                }
+                for node in 1..=3 {
+                    let exists = |key| run(cluster, node, &format!("EXISTS {key}"));
+                    let found = ["first:key", "second:key", "key:0:0", "gone:0"].map(exists);
+                    assert_eq!(found, [1, 1, 1, 0].map(Value::Integer), "{case}");
+                    assert!(run(cluster, node, "ACL USERS").text().contains("second"), "{case}");
+                }
+                let has_recovered = |node| cluster.log_text(node).contains("directory is older");
+                assert!(!has_recovered(1) && !has_recovered(2), "{case}");
+                stop(cluster, 3, fastrand::bool());
+            }
+        }
+        cluster.restart(3);
+        await_equal(cluster);
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS_PER_ROUND as i64 + 2));
+    });
+}
+
+/// Its flags name no other member.
+#[test]
+fn joined_node_without_its_topology_does_not_serve_alone() {
+    simulate(|| {
+        let args = format!("--vnodes {VNODES} --exchange-interval 0");
+        let cluster = &mut Cluster::with(Options::new(2, 3, 1, 2).joiners(1).args(&args));
+        cluster.set_args(&format!("{args} --join {}", cluster.address(1)));
+        let joiner = cluster.join();
+        cluster.launch(joiner);
+        settle();
+        stop(cluster, joiner, true);
+        cluster.omit_members();
+        ["topology", "group"]
+            .iter()
+            .for_each(|name| FileFault::Removed.apply(cluster, joiner, name));
+        let (status, log) = cluster.launch_expecting_exit(joiner);
+        assert!(!status.success() && log.contains("topology is missing"), "{log}");
+    });
+}

@@ -1,0 +1,142 @@
+//! Whose directory this is, and which files it must have: optional lines of the file `life`.
+//!
+//! ```text
+//! node 3                       the node that it belongs to
+//! history 2 6b2f01c09e…        the stage and the ids of its [history](kvorum_membership::history)
+//! unmet 4 5                    the members that this history has not met yet
+//! bounds yes                   the logs keep their [bounds](crate::log::bounds)
+//! epoch 7                      the file `topology` has at least this epoch
+//! files met group              those of these files that were seen
+//! ```
+//!
+//! An earlier release drops these lines when it starts. So a directory that it has run last is
+//! taken as found.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use kvorum_base::id::NodeId;
+use kvorum_membership::history::{History, HistoryStage};
+
+use super::NodeState;
+use super::state_file::parse_hex_list;
+
+/// What a directory records about itself.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DirectoryRecord {
+    /// The node that it belongs to.
+    pub owner: Option<NodeId>,
+    /// The histories that it has been part of.
+    pub history: Option<History>,
+    /// Whether the bounds in its logs are valid, and every lane of the node's own log has had them.
+    pub has_bounds: bool,
+    /// A lower bound on the epoch of its stored topology; 0 if it need not have one.
+    pub(crate) topology_epoch: u64,
+    /// The names of the metadata files that it has had.
+    pub(crate) files: BTreeSet<String>,
+}
+
+/// A line that lists `values`, unless there are none.
+fn line(name: &str, values: impl IntoIterator<Item = impl ToString>) -> String {
+    let values: Vec<String> = values.into_iter().map(|value| value.to_string()).collect();
+    if values.is_empty() { String::new() } else { format!("{name} {}\n", values.join(" ")) }
+}
+
+impl DirectoryRecord {
+    /// Formats the lines of the state file.
+    pub(super) fn lines(&self) -> String {
+        let mut text = line("node", self.owner.map(|node| node.0));
+        if let Some(History { stage, ids, unmet }) = &self.history {
+            let numbers = [*stage as u64].into_iter().chain(ids.iter().copied());
+            text += &line("history", numbers.map(|number| format!("{number:x}")));
+            text += &line("unmet", unmet.iter().map(|node| node.0));
+        }
+        text += &line("bounds", self.has_bounds.then_some("yes"));
+        text += &line("epoch", Some(self.topology_epoch).filter(|epoch| *epoch > 0));
+        text + &line("files", &self.files)
+    }
+
+    /// Parses the lines that `field` looks up by name; `None` if one is invalid.
+    pub(super) fn parse<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<DirectoryRecord> {
+        let words = |name| field(name).into_iter().flat_map(|words| words.split(' '));
+        let unmet = words("unmet").map(|node| node.parse().map(NodeId).ok());
+        let history = match field("history") {
+            None => None,
+            Some(numbers) => {
+                let numbers = parse_hex_list(numbers)?;
+                let (stage, ids) = numbers.split_first().filter(|(_, ids)| !ids.is_empty())?;
+                let stage = HistoryStage::from_code((*stage).try_into().ok()?)?;
+                let (ids, unmet) = (ids.iter().copied().collect(), unmet.collect::<Option<_>>()?);
+                Some(History { stage, ids, unmet })
+            }
+        };
+        Some(DirectoryRecord {
+            owner: field("node").map(str::parse).transpose().ok()?.map(NodeId),
+            history,
+            has_bounds: field("bounds") == Some("yes"),
+            topology_epoch: field("epoch").unwrap_or("0").parse().ok()?,
+            files: words("files").map(str::to_owned).collect(),
+        })
+    }
+}
+
+/// The node that the directory `dir` belongs to, if it records one. Changes nothing.
+///
+/// # Errors
+/// The state file cannot be read or is invalid.
+pub fn owner_of(dir: &Path) -> io::Result<Option<NodeId>> {
+    Ok(super::read(dir)?.and_then(|state| state.directory.owner))
+}
+
+impl NodeState {
+    /// What the directory records about itself.
+    pub fn directory(&self) -> DirectoryRecord {
+        self.with_state(|state| state.directory.clone())
+    }
+
+    /// Persists the directory's owner and history.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub fn record_identity(&self, owner: NodeId, history: History) -> io::Result<()> {
+        self.update(|state| {
+            (state.directory.owner, state.directory.history) = (Some(owner), Some(history));
+        })
+    }
+
+    /// Records that every lane of the log has its bounds.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The next start takes the log as found.
+    pub fn record_bounds(&self) -> io::Result<()> {
+        self.update(|state| state.directory.has_bounds = true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_stable_and_round_trip() {
+        let history = History {
+            stage: HistoryStage::Established,
+            ids: [0xA, 0xB0].into(),
+            unmet: [NodeId(4)].into(),
+        };
+        let record = DirectoryRecord {
+            owner: Some(NodeId(3)),
+            history: Some(history),
+            has_bounds: true,
+            topology_epoch: 7,
+            files: ["group", "met"].map(str::to_owned).into(),
+        };
+        let text = "node 3\nhistory 2 a b0\nunmet 4\nbounds yes\nepoch 7\nfiles group met\n";
+        assert_eq!(record.lines(), text);
+        let field =
+            |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        assert_eq!(DirectoryRecord::parse(field), Some(record));
+        assert_eq!(DirectoryRecord::default().lines(), "");
+    }
+}
