@@ -44,12 +44,12 @@ const LOCAL_SETTINGS: [&str; 14] = [
 fn restart_with(trial: &mut Trial<'_>, flags: &str) -> Result<(), String> {
     trial.stop_victim()?;
     trial.nodes.set_own_flags(trial.victim, flags);
-    match trial.start(trial.victim) {
+    match trial.launch(trial.victim) {
         // The simulation reports an invalid setting before there is a process.
-        Err(why) if !flags.is_empty() && !why.contains("has loaded") => trial.nodes.log(&why),
+        Err(why) if !flags.is_empty() => trial.nodes.log(&why),
         outcome => outcome?,
     }
-    Ok(())
+    trial.await_load(trial.victim)
 }
 
 /// Lets the victim coordinate if it is next in line, and checks that the status names `setting`.

@@ -287,6 +287,10 @@ impl Trial<'_> {
     /// Starts a node, and waits until it has loaded its data or has exited.
     pub(super) fn start(&mut self, id: usize) -> Result<(), String> {
         self.launch(id)?;
+        self.await_load(id)
+    }
+
+    pub(super) fn await_load(&mut self, id: usize) -> Result<(), String> {
         eventually("the node has loaded", WITHIN, || {
             let is_running = self.is_running(id);
             match self.nodes.request(id, "TIME") {
