@@ -8,6 +8,7 @@ use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence;
 use crate::support::filler::noise;
+use kvorum_net::simulated as network;
 
 use super::{
     EVENTUAL, FILLERS, WITHIN, await_equal, drop_backlogs, fill_vnodes, replica_size, run,
@@ -135,16 +136,25 @@ fn watermark_waits_for_a_large_record_on_a_slow_link() {
 #[test]
 fn write_while_the_clock_is_set_back_is_above_the_watermark() {
     simulate(|| {
-        const WRITES: usize = 100;
         let options = Options::new(3, 3, 1, 2).together().args("--exchange-interval 0");
-        let cluster = &Cluster::with(options);
-        run(cluster, 1, "SET gone 1");
-        run(cluster, 1, "DEL gone");
-        settle();
-        (1..=3).for_each(|node| cluster.set_clock_offset_s(node, -60));
-        settle();
-        run_each(cluster, 1, 0..WRITES, "SET kept:# 1");
+        let (cluster, mut writes) = (&Cluster::with(options), 0);
+        let set_clocks = |to_s| (1..=3).for_each(|node| cluster.set_clock_offset_s(node, to_s));
+        network::set_round_trip(Duration::from_millis(400));
+        // In some turn the time steps back after the promise, and before the watermark rises.
+        for delay_ms in (0..800).step_by(100) {
+            run(cluster, 1, "SET gone 1");
+            run(cluster, 1, "KV.QUORUM W 1 DEL gone");
+            thread::sleep(Duration::from_millis(delay_ms));
+            set_clocks(-60);
+            for _ in 0..30 {
+                run(cluster, 1, &format!("KV.QUORUM W 1 SET kept:{writes} 1"));
+                writes += 1;
+                thread::sleep(Duration::from_millis(40));
+            }
+            set_clocks(0);
+            thread::sleep(Duration::from_secs(4));
+        }
         divergence::await_equal(cluster, 256, WITHIN);
-        assert_eq!(replica_size(cluster, 2), Value::Integer(WRITES as i64));
+        assert_eq!(replica_size(cluster, 2), Value::Integer(writes));
     });
 }
