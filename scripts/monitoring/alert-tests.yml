@@ -217,6 +217,26 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{member="bad"}', value: 1}]
 
+  - name: KvorumSilentLoss
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_silent_losses_total{instance="bad"}', values: 2x60}
+      - {series: 'kvorum_silent_losses_total{instance="good"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumSilentLoss",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
+  - name: KvorumKeysSetAside
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_set_aside_files_after_loss{instance="bad"}', values: 2x60}
+      - {series: 'kvorum_set_aside_files_after_loss{instance="good"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumKeysSetAside",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: KvorumMemoryNearlyFull
     interval: 1m
     input_series:

@@ -197,6 +197,24 @@ groups:
           description: >-
             The node stays apart. Check which volumes are mounted, and follow `kvorum status`.
 
+      - alert: KvorumSilentLoss
+        expr: kvorum_silent_losses_total > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The files of {{ $labels.instance }} lacked values of {{ $value }} keys"
+          description: >-
+            It has taken them back from the other replicas. Find out what has changed its files, or
+            replace its disk. CONFIG RESETSTAT ends this alert.
+
+      - alert: KvorumKeysSetAside
+        expr: kvorum_set_aside_files_after_loss > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has set aside keys after the loss of a disk"
+          description: >-
+            They were deleted, or it had their only copy. `kvorum status` prints the command that
+            restores them.
+
       - alert: KvorumMemoryNearlyFull
         expr: >-
           kvorum_memory_used_bytes / (kvorum_memory_limit_bytes > 0) > 0.9 and

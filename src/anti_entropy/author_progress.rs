@@ -12,7 +12,9 @@
 //! ```
 //!
 //! The write quorum is needed because a vnode can move away from fewer replicas without them. What
-//! they store then becomes hints, which convey tombstones but no watermark.
+//! they store then becomes hints, which convey tombstones but no watermark. It also lets a
+//! [poll](super::holder_poll) tell a purged delete from a loss. So after a gap, a replica counts
+//! only once a full exchange has brought it the tombstones.
 //!
 //! Invariant: only a running actor reports, and only on its own writes. So a write that just an
 //! unreachable member has, even by an author that has lost it since, is never taken as removed.
@@ -78,7 +80,9 @@ pub struct OwnProgress {
     pub sent: Hlc,
     /// The replicas that the streams alone keep up to date.
     pub in_step: SmallVec<[NodeId; 4]>,
-    /// The same in other regions. They are sent the report, but are in no write quorum.
+    /// The replicas whose deletes this one may have missed. It does not count for their writes.
+    pub lacks_deletes_of: SmallVec<[NodeId; 4]>,
+    /// The replicas in step in other regions. They are sent the report, but are in no write quorum.
     pub remote_in_step: SmallVec<[NodeId; 4]>,
     /// How many other replicas form a write quorum with this one.
     pub others_needed: usize,
@@ -122,7 +126,8 @@ impl AuthorProgress {
         vnodes: impl IntoIterator<Item = OwnProgress>,
     ) -> BTreeMap<NodeId, ProgressReport> {
         let mut reports = BTreeMap::new();
-        for OwnProgress { vnode, sent, in_step, remote_in_step, others_needed } in vnodes {
+        for own in vnodes {
+            let OwnProgress { vnode, sent, in_step, remote_in_step, others_needed, .. } = own;
             let received_by = |peer| Some(self.links.get(peer)?.confirmed.get(&vnode)?.received);
             let mut copies: SmallVec<[Hlc; 5]> =
                 in_step.iter().filter_map(received_by).chain([sent]).collect();
@@ -131,7 +136,9 @@ impl AuthorProgress {
             *known = copies.get(others_needed).map_or(*known, |&hlc| hlc.min(sent).max(*known));
             for peer in in_step.into_iter().chain(remote_in_step) {
                 let link = self.links.entry(peer).or_default();
-                let received = link.confirmed.get(&vnode).map_or(Hlc::ZERO, |theirs| theirs.sent);
+                let confirmed = link.confirmed.get(&vnode);
+                let confirmed = confirmed.filter(|_| !own.lacks_deletes_of.contains(&peer));
+                let received = confirmed.map_or(Hlc::ZERO, |theirs| theirs.sent);
                 let progress = VnodeProgress { sent, replicated: sent.min(*known), received };
                 if link.outgoing.insert(vnode, progress).unwrap_or_default() != progress {
                     let empty = ProgressReport { actor, vnodes: Vec::new() };
@@ -191,6 +198,7 @@ mod tests {
     /// Returns how many peers get a report.
     fn send_up_to_seven(progress: &mut AuthorProgress, others_needed: usize) -> usize {
         let own = OwnProgress {
+            lacks_deletes_of: SmallVec::new(),
             remote_in_step: SmallVec::new(),
             vnode: V,
             sent: Hlc(7),

@@ -7,6 +7,7 @@ pub mod exchange;
 pub mod exchange_lock;
 pub mod expiry_proof;
 pub mod gc_watermark;
+pub mod holder_poll;
 pub mod key_list;
 pub mod known_writes;
 pub mod merkle;

@@ -38,6 +38,7 @@ use super::schedule::{ExchangeTrigger, UrgentExchanges};
 mod authors;
 pub mod last_writes;
 pub mod partial_repair;
+mod polls;
 mod regions;
 mod remote_repair;
 mod topology;
@@ -156,6 +157,8 @@ struct PeerSync {
     /// still send it the removed values. Nothing waits for these until tombstones are to be
     /// garbage-collected.
     pending_removals: BTreeMap<VnodeId, SyncSeq>,
+    /// Those of them for which its own stream may have left out deletes.
+    missed_deletes: BTreeSet<VnodeId>,
     /// The peer's watermarks that the next full exchanges must begin with, and since when.
     watermark_goals: BTreeMap<VnodeId, (SyncSeq, Watermark)>,
     /// Vnodes whose entries it was sent in exchanges and has not confirmed.
@@ -200,6 +203,7 @@ impl PeerSync {
             is_eligible: false,
             repair_status: RepairStatus::default(),
             pending_removals: BTreeMap::new(),
+            missed_deletes: BTreeSet::new(),
             watermark_goals: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             fenced: (0, SyncSeq::default()),
@@ -221,6 +225,7 @@ impl PeerSync {
             vnodes.retain(|&vnode, _| is_shared(vnode));
         }
         self.incomplete.retain(|&vnode, _| is_shared(vnode));
+        self.missed_deletes.retain(|&vnode| is_shared(vnode));
         self.watermark_goals.retain(|&vnode, _| is_shared(vnode));
     }
 
@@ -271,6 +276,8 @@ pub struct PendingSync {
     wal_unwritable: bool,
     /// Whether tombstones are to be garbage-collected as soon as this node confirms that.
     gc_requested: bool,
+    /// Whether author watermarks wait for the exchanges that bring missed deletes.
+    is_progress_requested: bool,
     /// The eligibility that was last reported.
     was_eligible: bool,
 }
@@ -309,6 +316,7 @@ impl PendingSync {
             ineligible_until: None,
             wal_unwritable: false,
             gc_requested: false,
+            is_progress_requested: false,
             was_eligible: true,
         }
     }
@@ -332,7 +340,7 @@ impl PendingSync {
         (self.is_returning, self.has_met_no_peer) =
             (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
         if startup.is_restart {
-            self.schedule_within_region();
+            self.schedule_start_comparison();
         }
         if startup.is_unchecked {
             self.schedule_check();
@@ -661,9 +669,13 @@ impl PendingSync {
         let joining = || self.joining.keys().copied().find(joins);
         let mut pending = self.peers.get(&peer).into_iter().flat_map(PeerSync::pending_in_turn);
         // The next gap would undo a full exchange, and its tombstones would delay the others.
-        let state = self.peers.get(&peer).filter(|it| self.gc_requested && !it.is_link_overloaded);
-        let mut pending_removals =
-            state.into_iter().flat_map(|state| state.pending_removals.keys());
+        let state = self.peers.get(&peer).filter(|it| !it.is_link_overloaded);
+        let for_gc = state.filter(|_| self.gc_requested).map(|it| it.pending_removals.keys());
+        let for_progress =
+            state.filter(|_| self.is_progress_requested).map(|it| &it.missed_deletes);
+        let is_local = |vnode: &&VnodeId| !self.quorums.remote.contains(**vnode, peer);
+        let for_progress = for_progress.into_iter().flatten().filter(is_local);
+        let mut pending_removals = for_progress.chain(for_gc.into_iter().flatten());
         UrgentExchanges {
             // An ineligible peer may have lost the same data. Pending exchanges with it still run.
             recovering: is_eligible.then(|| missing().or_else(joining)).flatten(),
@@ -783,6 +795,9 @@ impl PendingSync {
                 .is_some_and(|pending_removals| *pending_removals <= started_at)
         {
             state.pending_removals.remove(&vnode);
+            state.missed_deletes.remove(&vnode);
+            let is_blocked = self.blocking_peers().next().is_some();
+            self.is_progress_requested &= is_blocked;
             self.gc_requested = self.peers.values().any(|state| !state.pending_removals.is_empty());
         }
         if is_full && started_at >= self.last_loss {
@@ -960,6 +975,9 @@ fn schedule_sync(
     seq: &mut SyncSeq,
 ) {
     schedule_exchange(peers, vnode, peer, seq, true);
+    if let Some(state) = peers.get_mut(&peer) {
+        state.missed_deletes.insert(vnode);
+    }
 }
 
 fn schedule_exchange(

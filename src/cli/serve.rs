@@ -278,6 +278,7 @@ fn open_node(
         exchange_interval_ms: settings.exchange_interval.as_millis() as u64,
         exchange_rate: settings.exchange_rate,
         hints_max: settings.hints_max,
+        set_aside_ms: settings.set_aside_days * 86_400_000,
         client_address: settings.announce_client.clone(),
         moved_members,
         zone: settings.zone.clone(),

@@ -20,6 +20,7 @@ use kvorum_membership::usage::{ResourceUsage, fullest};
 use kvorum_resp::value::RespValue;
 use kvorum_runtime::host::print_line;
 use kvorum_runtime::thread;
+use kvorum_transfer::connection::map_field;
 use serde_json::Value;
 
 use super::client::{Client, fail, node_address, node_args};
@@ -135,6 +136,7 @@ fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool
     let members = read(&client.call(&["KV.STATUS"])?)?;
     let is_json = flags.get_flag("json");
     let summary = if is_json { String::new() } else { summary(&mut client, &members) };
+    let set_aside = if is_json { String::new() } else { set_aside_notes(&mut client, &members) };
     // Last, because a connection is unusable after a timeout.
     let problems = ProblemList::fetch(&mut client);
     let text = match is_json {
@@ -145,7 +147,7 @@ fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool
                 Ok(problems) => problems.render(flags),
                 Err(why) => format!("{}no diagnosis from this node: {why}", own_notes(&members)),
             };
-            format!("{summary}{}\n{problems}", table(&members, flags.get_flag("wide")))
+            format!("{summary}{}\n{set_aside}{problems}", table(&members, flags.get_flag("wide")))
         }
     };
     Ok((text, is_healthy(&members)))
@@ -174,6 +176,23 @@ fn summary(client: &mut Client, members: &[MemberFields]) -> String {
         keys.map(|count| format!("keys {}", text(&count))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ") + "\n"
+}
+
+/// A line for each member that keeps keys which repair has dropped.
+fn set_aside_notes(client: &mut Client, members: &[MemberFields]) -> String {
+    // A report would wait for a member that is not up.
+    let reports = all_up(members).then(|| client.call(&["KV.REPORT", "STATS"]).ok()).flatten();
+    let note = |member: &MemberFields| {
+        let node = text(field(member, "node"));
+        let metrics = map_field(map_field(reports.as_ref()?, &node)?, "metrics")?;
+        let size = match map_field(metrics, "set_aside_bytes")? {
+            RespValue::Double(bytes) => *bytes as u64,
+            other => text(other).parse().ok()?,
+        };
+        let place = "in `set-aside` in its data directory";
+        (size > 0).then(|| format!("{node} keeps {} of deleted keys {place}\n", format_bytes(size)))
+    };
+    members.iter().filter_map(note).collect()
 }
 
 /// What KV.STATUS itself says of the asked node's problems, a line for each. It is all that a node

@@ -121,6 +121,8 @@ pub struct Settings {
     pub exchange_rate: u64,
     /// Maximum size of the hints held for unreachable nodes, in bytes.
     pub hints_max: u64,
+    /// How long the keys that repair has dropped are kept.
+    pub set_aside_days: u64,
     /// A member that is unreachable for this long is removed; zero disables that.
     pub remove_lost_after: Duration,
     /// Memory limit for keys, values and tables, in bytes; 0 means no limit.
@@ -545,6 +547,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              a sloppy quorum are rejected",
         read: |to, text| set(&mut to.hints_max, size(text, 0..=SIZE_MAX)),
         print: |of| of.hints_max.to_string(), ..REPAIR },
+    SettingDescriptor { name: "set-aside-days", value: "DAYS", default: Value("7"),
+        help: "How long a node keeps a copy of the keys that repair drops because the other \
+             replicas lack them, within a twentieth of the disk or of maxdisk; 0 keeps none",
+        read: |to, text| set(&mut to.set_aside_days, count(text, 0..=3_650)),
+        print: |of| of.set_aside_days.to_string(), ..REPAIR },
     SettingDescriptor { name: "remove-lost-after", value: "SECONDS", default: Value("0"),
         help: "Remove a member that has been unreachable for this many seconds and re-replicate \
              its data, if at least N members remain; 0 never removes one automatically",

@@ -7,11 +7,11 @@
 //!  │ v × (group u64 │ state u8 │ voters: v × u16) │ v × restore s
 //!  │ v × (database v │ incomplete key s) │ is following u8 │ awaited for repair: v × u16
 //!  │ may have parts u8 │ cannot vote u8 │ v × marked database v
-//!  │ unproven expiries v │ v × damaged file s; an earlier release omits these
+//!  │ unproven expiries v │ v × damaged file s │ silent losses v │ v × set-aside file s
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last line.
 
 use std::collections::BTreeSet;
 
@@ -62,6 +62,10 @@ pub struct HealthReport {
     pub unproven_expiries: u64,
     /// The files that it has lately found missing or damaged.
     pub damaged_files: Vec<String>,
+    /// Keys whose values it has taken back from the other replicas.
+    pub silent_losses: u64,
+    /// The paths of its files of keys that were set aside after the loss of a disk.
+    pub set_aside_files: Vec<String>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -142,6 +146,9 @@ impl HealthReport {
         out.put_varint(self.unproven_expiries);
         out.put_varint(self.damaged_files.len() as u64);
         self.damaged_files.iter().for_each(|file| put_text(Some(file), &mut out));
+        out.put_varint(self.silent_losses);
+        out.put_varint(self.set_aside_files.len() as u64);
+        self.set_aside_files.iter().for_each(|path| put_text(Some(path), &mut out));
         out
     }
 
@@ -162,7 +169,7 @@ impl HealthReport {
             log_error: decode_text(at)?,
             rejections: decode_list(at, decode_rejection)?,
             leaderless_groups: decode_list(at, decode_group)?,
-            restores: decode_list(at, |at| Ok(decode_text(at)?.unwrap_or_default()))?,
+            restores: decode_texts(at)?,
             incomplete_keys: decode_list(at, |at| Ok((at.varint()?, at.bytes()?.to_vec())))?,
             is_following: at.u8()? != 0,
             awaited_for_repair: decode_nodes(at)?,
@@ -170,10 +177,9 @@ impl HealthReport {
             cannot_vote: at.u8()? != 0,
             marked_databases: decode_list(at, |at| at.varint())?,
             unproven_expiries: if at.is_empty() { 0 } else { at.varint()? },
-            damaged_files: match at.is_empty() {
-                true => Vec::new(),
-                false => decode_list(at, |at| Ok(decode_text(at)?.unwrap_or_default()))?,
-            },
+            damaged_files: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
+            silent_losses: if at.is_empty() { 0 } else { at.varint()? },
+            set_aside_files: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
         })
     }
 }
@@ -199,6 +205,10 @@ fn decode_list<T, List: FromIterator<T>>(
     decode: fn(&mut Cursor<'_>) -> Result<T, WireError>,
 ) -> Result<List, WireError> {
     (0..at.varint()?).map(|_| decode(at)).collect()
+}
+
+fn decode_texts(at: &mut Cursor<'_>) -> Result<Vec<String>, WireError> {
+    decode_list(at, |at| Ok(decode_text(at)?.unwrap_or_default()))
 }
 
 fn decode_nodes(at: &mut Cursor<'_>) -> Result<BTreeSet<NodeId>, WireError> {
@@ -257,6 +267,8 @@ mod tests {
             cannot_vote: true,
             unproven_expiries: 6,
             damaged_files: vec!["met".to_owned()],
+            silent_losses: 4,
+            set_aside_files: vec!["/data/set-aside/1-after-loss.backup".to_owned()],
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };

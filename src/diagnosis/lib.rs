@@ -20,6 +20,7 @@ mod directories;
 pub mod facts;
 pub mod health_report;
 mod node_health;
+mod omissions;
 mod outage;
 pub mod problem;
 #[cfg(test)]
@@ -45,6 +46,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Problem> {
     problems.extend(node_health::problems(facts));
     problems.extend(unasked_deletes::problems(facts));
     problems.extend(directories::problems(facts));
+    problems.extend(omissions::problems(facts));
     problems.extend(outage::unexplained(facts, &problems));
     problems.shared_sort_by_key(|problem| (problem.severity, problem.kind));
     problems

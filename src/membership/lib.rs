@@ -16,6 +16,7 @@ pub mod heartbeat;
 pub mod history;
 pub mod incarnation;
 pub mod lineage;
+pub mod lost_members;
 pub mod majority_time;
 pub mod member_settings;
 pub mod peer_state;

@@ -18,9 +18,12 @@
 //! A single replacement starts a *minor* fork, which only tells the members when it happened. If a
 //! write at W=1 was lost with it, the [resume points](super::resume_points) cause the reset.
 //!
-//! Invariants: a replaced directory confirms no watermark before it has met all members, and has
-//! sent them its fork. A node sends its fork ahead of any watermark. A link is used only between
-//! nodes with the same number of resets.
+//! A disk counts as lost until its vnodes are restored. So does that of a
+//! [member that was removed](super::lost_members) in its absence.
+//!
+//! Invariants: a replaced directory confirms no watermark before it is restored, has met all members,
+//! and has sent them its fork. A node sends its fork ahead of any watermark. A link is used only
+//! between nodes with the same number of resets.
 
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
@@ -32,7 +35,7 @@ const MINOR_BITS: u32 = 16;
 /// Whether a directory continues its member's last one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Continuity {
-    /// It does, or it has met all members since it replaced that.
+    /// It does, or it has been restored and has met all members since it replaced that.
     #[default]
     Intact,
     /// It is new or a copy.
@@ -96,6 +99,13 @@ impl Lineage {
         }
     }
 
+    /// A removed member counts as a lost disk. `other` is this directory's lineage or a peer's.
+    pub fn on_member_lost(&mut self, other: Lineage) {
+        if !other.is_intact() {
+            self.continuity = Continuity::ReplacedWithOthers;
+        }
+    }
+
     /// A peer knows this fork, which may have started without this directory.
     pub fn on_reported_fork(&mut self, fork: u64, has_data: impl FnOnce() -> bool) {
         if fork > self.fork && !self.shares_fork_with(&Lineage { fork, ..*self }) && has_data() {
@@ -109,7 +119,8 @@ impl Lineage {
         self.fork = self.fork.max(fork);
     }
 
-    /// All members are linked. `has_spare_copy`: every contract puts a write on two disks or more.
+    /// The directory is restored, and all members are linked. `has_spare_copy`: every contract puts
+    /// a write on two disks or more.
     pub fn on_all_linked(&mut self, has_spare_copy: bool, random: u32) {
         match std::mem::take(&mut self.continuity) {
             Continuity::Intact => {}

@@ -285,6 +285,12 @@ metrics! {
         Counter expired_keys_unproven: "Expired keys deleted although a member that could not be \
              asked may have extended their TTLs.",
         Counter removals_forgotten: "Tombstones removed by garbage collection.",
+        Counter silent_losses: "Keys whose values this node had lost unnoticed, and has taken back \
+             from the other replicas.",
+        Counter set_aside_keys: "Keys that were set aside before repair dropped their values.",
+        Counter set_aside_failures: "Keys whose values repair dropped without room for a copy.",
+        Gauge set_aside_bytes: "Bytes of the files of set-aside keys.",
+        Gauge set_aside_files_after_loss: "Files of keys that were set aside after the loss of a disk.",
         Counter tree_buckets_checked: "Merkle tree buckets recomputed for verification.",
         Counter tree_buckets_mended: "Merkle tree buckets that were wrong and were corrected.",
     }

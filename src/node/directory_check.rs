@@ -15,10 +15,12 @@ use kvorum_base::wire::Cursor;
 use kvorum_membership::history::HistoryClaim;
 use kvorum_membership::incarnation::Incarnation;
 use kvorum_membership::lineage::Lineage;
+use kvorum_membership::lost_members::LostMembers;
 use kvorum_membership::resume_points::{DirectoryEnd, ResumePoints};
 use kvorum_peer::message::Message;
 use kvorum_ring::topology::Epoch;
 use kvorum_runtime::host;
+use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{block_in_place, spawn_blocking};
 use kvorum_runtime::time::sleep;
 use kvorum_runtime::{debug, error, warn};
@@ -50,6 +52,9 @@ pub(super) struct DirectoryCheck {
     /// Whether no other start can have used this one's lasting actor, once all members are linked.
     pub(super) is_actor_unique: AtomicBool,
     pub(super) history: ResumeHistory,
+    pub(super) lost_members: Mutex<LostMembers>,
+    /// The latest epoch in a peer's handshake.
+    pub(super) peer_epoch: Mutex<Option<Epoch>>,
 }
 
 impl DirectoryCheck {
@@ -105,7 +110,13 @@ impl DirectoryCheck {
             self.is_actor_unique.store(true, Ordering::Release);
         }
         let Some(theirs) = &handshake.lineage else { return Ok(()) };
-        let own = self.learn(|own| own.on_handshake(theirs, || self.has_data()))?;
+        let is_disk_lost = self.is_removed_disk_lost(Some(handshake.epoch));
+        let own = self.learn(|own| {
+            own.on_handshake(theirs, || self.has_data());
+            if is_disk_lost {
+                own.on_member_lost(*theirs);
+            }
+        })?;
         // The peer has reset as often, or does so on this node's handshake before it uses the link.
         match [theirs.resets, self.replication.announced(peer).lineage.resets].contains(&own.resets)
         {
@@ -147,6 +158,24 @@ impl DirectoryCheck {
             self.cluster.histories.own_claim().encode(&mut body);
             self.send(peer, &Message::History { body: &body });
         }
+    }
+
+    /// Whether a member that was removed in its absence still counts as a lost disk. `peer_epoch` is
+    /// that of a new handshake.
+    fn is_removed_disk_lost(&self, peer_epoch: Option<Epoch>) -> bool {
+        let (routes, mut lost) = (&self.cluster.routes, self.lost_members.lock());
+        let mut latest = self.peer_epoch.lock();
+        *latest = peer_epoch.max(*latest);
+        // An empty node begins with the first topology, whose members may have left long ago.
+        let is_current = latest.is_some_and(|epoch| epoch <= self.cluster.topology().epoch());
+        let absent =
+            self.cluster.peers().filter(|&it| is_current && !self.replication.is_linked(it));
+        let absent = absent.map(|peer| routes.node(peer)).collect();
+        let members = self.cluster.peers().map(|peer| routes.node(peer)).collect();
+        let is_synced =
+            !routes.is_moving() && self.cluster.unsettled.read(|it| it.is_fully_synced());
+        lost.on_members(&members, absent, is_synced);
+        lost.is_disk_lost()
     }
 
     /// Whether the directory has anything that a watermark could erase.
@@ -278,13 +307,21 @@ impl DirectoryCheck {
         {
             debug!(%why, "cannot persist the members' capabilities; the next handshake tries again");
         }
-        if !self.cluster.peers().all(|peer| self.replication.is_linked(peer)) {
+        // Checked first: it must be seen that a removal is what has linked all members.
+        let are_all_linked = self.cluster.peers().all(|peer| self.replication.is_linked(peer));
+        if self.is_removed_disk_lost(None)
+            && let Err(why) = self.update_lineage(|own| own.on_member_lost(*own))
+        {
+            return debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");
+        }
+        if !are_all_linked {
             return;
         }
         if state.is_complete() {
             self.engine.store.set_actor(self.checked_actor());
         }
         if !state.lineage().is_intact()
+            && self.cluster.unsettled.read(|pending| pending.recovery().is_complete())
             && let Err(why) = self.end_replacement()
         {
             debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");
@@ -316,7 +353,7 @@ impl DirectoryCheck {
     pub(super) async fn review_loop(self: Arc<Self>) {
         loop {
             sleep(REVIEW_INTERVAL).await;
-            if self.is_settled() {
+            if !self.is_removed_disk_lost(None) && self.is_settled() {
                 continue;
             }
             let check = self.clone();
@@ -350,7 +387,7 @@ impl DirectoryCheck {
     fn persist(&self, lineage: Lineage) -> io::Result<()> {
         let (state, store) = (&self.engine.node_state, &self.engine.store);
         let mut forked_at = state.forked_at();
-        if lineage.fork != state.lineage().fork {
+        if (lineage.fork, lineage.resets) != (state.lineage().fork, state.lineage().resets) {
             let clocks = self.engine.vnodes().map(|vnode| store.hlc(vnode));
             forked_at = clocks.fold(forked_at.max(Hlc::at(clock::now())), Hlc::max);
         }

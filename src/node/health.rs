@@ -67,6 +67,8 @@ impl<'a> HealthProbe<'a> {
         let incomplete = restores.iter().filter_map(|value| incomplete_key(value));
         let incomplete =
             incomplete.filter(|(_, name)| name.len() <= KEY_SIZE_MAX).take(RESTORES_MAX);
+        let set_aside = repair.disputes.set_aside.files();
+        let after_loss = set_aside.iter().filter(|file| file.is_after_loss);
         HealthReport {
             unready: repair.unready_reason(),
             awaited: &awaited - &repair.given_up(),
@@ -88,6 +90,8 @@ impl<'a> HealthProbe<'a> {
             restores: commands.into_iter().take(RESTORES_MAX).collect(),
             marked_databases,
             damaged_files: engine.node_state.damaged_files.recent(),
+            silent_losses: self.node.metrics.silent_losses.value(),
+            set_aside_files: after_loss.map(|file| file.path.display().to_string()).collect(),
             incomplete_keys: incomplete.map(|(database, name)| (database, name.to_vec())).collect(),
         }
     }

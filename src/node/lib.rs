@@ -197,6 +197,8 @@ impl Node {
                 repair: repair.clone(),
                 is_actor_unique: AtomicBool::new(false),
                 history: resume_history::ResumeHistory::default(),
+                lost_members: Default::default(),
+                peer_epoch: Default::default(),
             }),
             unknown_member: tokio::sync::watch::Sender::new(None),
             regions,
@@ -270,6 +272,7 @@ impl Node {
         self.spawn_gossip();
         self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();
+        spawn(self.repair.disputes.clone().run());
         let repair = self.repair.clone();
         spawn(async move { repair.barriers.writer_change_loop().await });
         spawn(self.regions.clone().run());

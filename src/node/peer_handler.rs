@@ -52,6 +52,7 @@ use super::request::forward::{IncomingForward, peek_key};
 use super::request::replica::dependent_record::SharedWaitingRecords;
 use super::request::replica::large_record::PartialRecord;
 use super::request::replica::merge::MergeResult;
+use super::request::replica::screening::StateSender;
 
 /// The node's handler for its peer links.
 #[derive(Debug)]
@@ -597,6 +598,8 @@ impl Node {
             Message::AuthorProgress { body } => self.repair.gc.on_progress_report(peer, body),
             Message::ExpiryProof { body } => self.repair.expiry.on_message(peer, body),
             Message::MemberSettings { body } => self.limiter.settings.on_message(peer, body),
+            Message::Poll { body } => self.repair.disputes.polls.on_poll(peer, body),
+            Message::Votes { body } => self.repair.disputes.polls.on_votes(peer, body),
             Message::ReadReport { reads } => record_report(&self.executor, reads, batch.now),
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
@@ -900,7 +903,8 @@ impl Node {
         record: &[u8],
         peer_watermark: &Watermark,
     ) {
-        let merged = self.executor.receiver.merge_direct(batch, vnode, record, peer_watermark);
+        let sender = StateSender { peer, watermark: peer_watermark };
+        let merged = self.executor.receiver.merge_direct(batch, vnode, record, sender);
         if merged.is_orphan {
             self.repair.gc.schedule_propagation(vnode);
         }

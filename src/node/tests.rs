@@ -55,6 +55,7 @@ fn create_node(node: NodeId, dir: &Path) -> Arc<Node> {
         exchange_interval_ms: 1000,
         exchange_rate: 1 << 20,
         hints_max: 1 << 20,
+        set_aside_ms: 0,
         client_address: None,
         moved_members: Default::default(),
         zone: None,

@@ -11,6 +11,7 @@
 //! needs no allocation on either side. The payloads (records, requests, exchanges, gossip) are
 //! opaque here; the modules that produce them define their meaning.
 
+mod forward;
 mod kind;
 pub mod pop;
 
@@ -19,6 +20,8 @@ use bytes::BytesMut;
 use kvorum_base::hash::Digest;
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
+
+pub use forward::{ForwardMode, ForwardOptions, FwdStatus};
 
 /// Bytes before the kind: the frame's size.
 pub(crate) const SIZE_PREFIX: usize = 4;
@@ -45,123 +48,6 @@ pub const CHECK_BEHIND_STREAMS: u8 = 2;
 
 /// Flag in the id of a [`Message::Check`], for the sender's own use: it belongs to a digest read.
 pub const CHECK_DIGEST_READ: u64 = 1 << 63;
-
-/// How the receiver of a forwarded request routes it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ForwardMode {
-    /// It is one part of a command that is split by key.
-    pub is_part: bool,
-    /// It is a fan-out command for the vnodes in its last argument.
-    pub is_fan_out: bool,
-    /// No replica is quorum-eligible, so the receiver acts as a fallback replica.
-    pub is_fallback: bool,
-    /// It was already forwarded once, to a node that was not the coordinator.
-    pub is_reforwarded: bool,
-}
-
-impl ForwardMode {
-    /// A whole request, for the coordinator of its keys.
-    pub const WHOLE: ForwardMode = ForwardMode {
-        is_part: false,
-        is_fan_out: false,
-        is_fallback: false,
-        is_reforwarded: false,
-    };
-    /// One part of a split command, for the coordinator of its key.
-    pub const PART: ForwardMode = ForwardMode { is_part: true, ..ForwardMode::WHOLE };
-}
-
-/// Everything about a forwarded request that is not in its arguments. It takes three bytes:
-///
-/// ```text
-///  flags   1 RESP3   2 READONLY   4 part   8 fan-out   16 has R   32 has W   64 fallback
-///          128 reforwarded
-///  r       R, or 0; plus 128 for NO-TOUCH
-///  w       W, or 0
-/// ```
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ForwardOptions {
-    /// How the receiver routes it.
-    pub mode: ForwardMode,
-    /// The reply must be in RESP3.
-    pub is_resp3: bool,
-    /// The client's connection is in READONLY.
-    pub is_readonly: bool,
-    /// Reads do not count as accesses. Sent only to peers that support pub/sub; older ones would
-    /// read it as part of R.
-    pub is_no_touch: bool,
-    /// The client's override of R, below 128.
-    pub r: Option<u8>,
-    /// The client's override of W.
-    pub w: Option<u8>,
-}
-
-impl ForwardOptions {
-    #[inline]
-    fn encode(self) -> [u8; 3] {
-        let flags = u8::from(self.is_resp3)
-            | u8::from(self.is_readonly) << 1
-            | u8::from(self.mode.is_part) << 2
-            | u8::from(self.mode.is_fan_out) << 3
-            | u8::from(self.r.is_some()) << 4
-            | u8::from(self.w.is_some()) << 5
-            | u8::from(self.mode.is_fallback) << 6
-            | u8::from(self.mode.is_reforwarded) << 7;
-        [flags, self.r.unwrap_or(0) | u8::from(self.is_no_touch) << 7, self.w.unwrap_or(0)]
-    }
-
-    #[inline]
-    fn decode([flags, r, w]: [u8; 3]) -> ForwardOptions {
-        let has = |bit: u8| flags >> bit & 1 == 1;
-        ForwardOptions {
-            mode: ForwardMode {
-                is_part: has(2),
-                is_fan_out: has(3),
-                is_fallback: has(6),
-                is_reforwarded: has(7),
-            },
-            is_resp3: has(0),
-            is_readonly: has(1),
-            is_no_touch: r >> 7 == 1,
-            r: has(4).then_some(r & 127),
-            w: has(5).then_some(w),
-        }
-    }
-}
-
-/// The outcome of a forwarded request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FwdStatus {
-    /// It ran; the reply, which may be a command error, goes to the client.
-    Ok,
-    /// It did not run: the client may retry, or another node may be tried.
-    NotRun,
-    /// It may have run.
-    Uncertain,
-    /// It was blocked, or in a session, and will not run here: retry at the current coordinator.
-    Unserved,
-}
-
-impl FwdStatus {
-    const fn code(self) -> u8 {
-        match self {
-            FwdStatus::Ok => 0,
-            FwdStatus::NotRun => 1,
-            FwdStatus::Uncertain => 2,
-            FwdStatus::Unserved => 3,
-        }
-    }
-
-    const fn from_code(code: u8) -> Result<FwdStatus, WireError> {
-        match code {
-            0 => Ok(FwdStatus::Ok),
-            1 => Ok(FwdStatus::NotRun),
-            2 => Ok(FwdStatus::Uncertain),
-            3 => Ok(FwdStatus::Unserved),
-            _ => Err(WireError::Malformed("status of a forwarded request")),
-        }
-    }
-}
 
 /// A replica's response to a [`Message::Check`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -369,6 +255,17 @@ pub enum Message<'a> {
     /// The history of the sender's data directory. Sent only to peers that have one.
     History {
         /// The encoded claim.
+        body: &'a [u8],
+    },
+    /// Asks whether the receiver holds some values that another replica omits. Sent only to peers
+    /// that vote.
+    Poll {
+        /// The poll's id, and the encoded questions.
+        body: &'a [u8],
+    },
+    /// The reply to a [`Message::Poll`].
+    Votes {
+        /// The poll's id, and one vote for each question.
         body: &'a [u8],
     },
     /// The resume points that the sender knows. Sent only to
@@ -734,6 +631,8 @@ impl<'a> Message<'a> {
             Message::Topology { body } => MessageHeader::new(kind::TOPOLOGY).finish(body, out),
             Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
             Message::History { body } => MessageHeader::new(kind::HISTORY).finish(body, out),
+            Message::Poll { body } => MessageHeader::new(kind::POLL).finish(body, out),
+            Message::Votes { body } => MessageHeader::new(kind::VOTES).finish(body, out),
             Message::ResumePoints { body } => {
                 MessageHeader::new(kind::RESUME_POINTS).finish(body, out)
             }
@@ -882,6 +781,8 @@ impl<'a> Message<'a> {
             kind::TOPOLOGY => Message::Topology { body: cursor.rest() },
             kind::LINEAR => Message::Linear { body: cursor.rest() },
             kind::HISTORY => Message::History { body: cursor.rest() },
+            kind::POLL => Message::Poll { body: cursor.rest() },
+            kind::VOTES => Message::Votes { body: cursor.rest() },
             kind::RESUME_POINTS => Message::ResumePoints { body: cursor.rest() },
             kind::BARRIER => {
                 let (id, target) = (cursor.u64()?, NodeId(cursor.u16()?));

@@ -20,6 +20,8 @@ mod fragment_builder;
 pub mod gc;
 pub mod mutation;
 pub mod number;
+pub mod omission;
+pub mod outdated_increments;
 pub mod packed_editor;
 pub mod packed_entry;
 mod packed_fragment;

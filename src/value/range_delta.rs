@@ -89,8 +89,13 @@ impl RangeDelta {
     }
 
     /// The partial entry that it carries.
-    pub(super) const fn entry(&self) -> &Entry {
+    pub const fn entry(&self) -> &Entry {
         &self.entry
+    }
+
+    /// The type and the ranges of the elements that it carries.
+    pub fn ranges(&self) -> (ValueKind, &[RangeInclusive<u64>]) {
+        (self.kind, &self.ranges)
     }
 
     /// Whether its ranges have been resolved to names.

@@ -13,10 +13,12 @@ impl PendingSync {
     /// What this node may report of `vnode`, whose writes up to `sent` are in the streams.
     pub fn own_progress(&self, vnode: VnodeId, sent: Hlc) -> OwnProgress {
         let is_in_step = |peer: &NodeId| self.is_in_step(vnode, *peer);
+        let lacks_deletes = |peer: &NodeId| !self.has_deletes_of(vnode, *peer);
         OwnProgress {
             vnode,
             sent: if self.has_own_writes(vnode) { sent } else { Hlc::ZERO },
             in_step: self.local_replicas(vnode).filter(is_in_step).collect(),
+            lacks_deletes_of: self.local_replicas(vnode).filter(lacks_deletes).collect(),
             remote_in_step: self.remote_replicas(vnode).filter(is_in_step).collect(),
             others_needed: self.others_in_write_quorum(vnode),
         }

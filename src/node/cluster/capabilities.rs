@@ -71,6 +71,8 @@ pub(crate) enum Capability {
     DocumentsAllowed = 40,
     /// [Notices of served pops](crate::request::served_pops).
     ServedPops = 41,
+    /// Votes in [polls](kvorum_anti_entropy::holder_poll).
+    Polls = 42,
     /// [Time from a majority](kvorum_membership::majority_time): a skewed clock does not make it yield.
     MajorityTime = 45,
     /// [Proofs](kvorum_anti_entropy::expiry_proof) that no extension of a TTL is missing.
@@ -125,6 +127,7 @@ impl Capabilities {
         Capability::DocumentsAllowed,
         Capability::ServedPops,
         Capability::Histories,
+        Capability::Polls,
     ]);
 
     /// What is assumed of a peer until its first handshake.

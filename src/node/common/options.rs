@@ -47,6 +47,8 @@ pub struct Options {
     pub exchange_rate: u64,
     /// Maximum bytes of hints stored for unreachable replicas.
     pub hints_max: u64,
+    /// How long the keys that repair has dropped are kept, in milliseconds.
+    pub set_aside_ms: u64,
     /// The address advertised to clients, if it differs from the one for peers.
     pub client_address: Option<Address>,
     /// Members whose address differs from the topology's, and this node's original address.

@@ -47,6 +47,11 @@ impl GcService {
             }
             is_support_recorded = is_support_recorded || self.record_author_watermark_support();
             self.confirm_progress();
+            if self.cluster.unsettled.read(PendingSync::is_progress_blocked)
+                && self.has_tombstones()
+            {
+                self.pending_sync.update_for(0..0, PendingSync::request_progress);
+            }
             if let Some((actor, clocks, _)) =
                 pending.take_if(|(_, _, token)| grace_periods.has_elapsed(token))
             {

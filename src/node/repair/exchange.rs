@@ -19,6 +19,8 @@ use crate::common::options::Options;
 use crate::engine::Engine;
 use crate::replication::Replication;
 use crate::request::Executor;
+use crate::request::replica::dispute_queue::DisputeQueue;
+use crate::request::replica::screening::StateSender;
 use kvorum_anti_entropy::cpu_budget::CpuBudget;
 use kvorum_anti_entropy::exchange::{
     Effect, Exchange, ExchangeOutcome, ResponderInput, respond_to_root, responder_input,
@@ -29,16 +31,13 @@ use kvorum_anti_entropy::exchange_lock::{
 use kvorum_anti_entropy::key_list::{KEYS_MAX, KeyList, KeySpan};
 use kvorum_anti_entropy::merkle::{BUCKETS, MerkleTree};
 use kvorum_anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
-use kvorum_anti_entropy::pending_sync::{CompletedExchange, PendingSync, SyncSeq};
-use kvorum_anti_entropy::range_sync::RangeSync;
+use kvorum_anti_entropy::pending_sync::{CompletedExchange, PendingSync};
 use kvorum_anti_entropy::schedule::{ExchangeSchedule, ExchangeTrigger, TokenBucket, is_initiator};
 use kvorum_base::hash::Digest;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::{MonotonicMs, UnixMs};
-use kvorum_causality::watermark::Watermark;
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_metrics::counters::Metrics;
-use kvorum_peer::outbox::Outbox;
 use kvorum_peer::state::DownReason;
 use kvorum_runtime::host;
 use kvorum_runtime::lock::Mutex;
@@ -47,14 +46,17 @@ use kvorum_runtime::time::{Instant, sleep, timeout};
 use kvorum_runtime::{debug, warn};
 use kvorum_storage::store::vnode_read::VnodeRead;
 
-use super::commands::{DivergenceCheck, Repair};
+use super::commands::Repair;
 use super::exchange_mailbox::ExchangeMailboxes;
+use super::exchange_session::{
+    ActiveExchange, EXCHANGES_AT_ONCE, ExchangePurpose, ExchangeSession,
+};
 use super::gc_watermark::GcService;
-use super::held_entries::{HeldEntries, HeldOutput, HeldStep};
+use super::held_entries::{HeldOutput, HeldStep};
 use super::last_writes::find_last_writes;
 use super::pending_sync::PendingSyncDriver;
 use super::stream_barrier::StreamBarriers;
-use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
+use super::transfer::{EntryTransfer, ExchangeWork};
 
 /// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget
 /// causes.
@@ -70,10 +72,6 @@ const IDLE_TURN_MAX: Duration = Duration::from_micros(500);
 /// How long exchange locks are held, and the backoff for a vnode that a peer reported as busy.
 const LOCK_TIMEOUTS: ExchangeLockTimeouts =
     ExchangeLockTimeouts { stall_ms: STALL_TIMEOUT.as_millis() as u64, backoff_ms: 500 };
-
-/// Maximum concurrent exchanges per peer, and as many dry runs. Most are waiting for a reply,
-/// whatever the link's latency.
-const EXCHANGES_AT_ONCE: usize = 16;
 
 /// Runs this node's anti-entropy exchanges, with one task for each peer.
 pub struct ExchangeService {
@@ -128,116 +126,29 @@ impl ExchangeService {
     pub(crate) fn now(&self) -> MonotonicMs {
         MonotonicMs(self.started_at.elapsed().as_millis() as u64)
     }
-}
 
-/// Why an exchange was started.
-#[derive(Debug)]
-enum ExchangePurpose {
-    Need(ExchangeTrigger),
-    DryRun(Arc<DivergenceCheck>),
-}
-
-/// A running exchange that this node started.
-pub(super) struct ActiveExchange {
-    pub(crate) vnode: VnodeId,
-    pub(super) exchange: Exchange,
-    /// The large entry that is being compared by ranges.
-    pub(super) range_sync: Option<RangeSync>,
-    reason: ExchangePurpose,
-    /// The tree over full states, if the scope compares those; otherwise the vnode's own tree is
-    /// used.
-    states: Option<MerkleTree>,
-    /// Whether the peer was quorum-eligible at the start.
-    was_peer_eligible: bool,
-    /// The pending-sync mark at the start.
-    start_mark: SyncSeq,
-    /// The vnode's GC watermark at the start.
-    start_watermark: Watermark,
-}
-
-/// The state of a peer's exchange task on one link.
-pub(super) struct ExchangeSession {
-    pub(crate) peer: MemberIndex,
-    pub(super) link: Arc<Outbox>,
-    running: Vec<ActiveExchange>,
-    /// Work that is done as fast as the peer and the budget allow.
-    pub(super) work_queue: VecDeque<ExchangeWork>,
-    pub(super) held: HeldEntries,
-    pub(super) entry_cost: EntryCost,
-    /// Large entries queued for comparison by ranges.
-    range_sync_queue: VecDeque<(VnodeId, Option<u32>, u64)>,
-    number: u32,
-    pub(super) last_sent: MonotonicMs,
-}
-
-impl ExchangeSession {
-    fn new(peer: MemberIndex, link: Arc<Outbox>) -> ExchangeSession {
-        ExchangeSession {
-            peer,
-            link,
-            running: Vec::new(),
-            work_queue: VecDeque::new(),
-            held: HeldEntries::default(),
-            entry_cost: EntryCost::default(),
-            range_sync_queue: VecDeque::new(),
-            number: fastrand::u32(..),
-            last_sent: MonotonicMs(0),
-        }
+    fn disputes(&self) -> &DisputeQueue {
+        &self.executor.receiver.screen.disputes
     }
 
-    /// The local exchange with this number.
-    pub(super) fn active(&mut self, number: Option<u32>) -> Option<&mut ActiveExchange> {
-        self.running.iter_mut().find(|active| Some(active.exchange.number()) == number)
-    }
-
-    /// Whether another exchange may start. Dry runs have their own limit, because a client waits
-    /// for them.
-    fn has_capacity(&self, is_dry_run: bool) -> bool {
-        let alike = self.running.iter().filter(|active| active.is_dry_run() == is_dry_run);
-        alike.count() < EXCHANGES_AT_ONCE
-    }
-
-    /// Removes the local exchange with this number, if there is one.
-    pub(crate) fn abandon(&mut self, number: Option<u32>) -> Option<ActiveExchange> {
-        let is_it = |active: &ActiveExchange| Some(active.exchange.number()) == number;
-        let at = self.running.iter().position(is_it)?;
-        Some(self.running.swap_remove(at))
-    }
-
-    /// Cancels the local exchange of `vnode`, if any, in favor of another.
-    fn cancel_for_vnode(&mut self, vnode: VnodeId) {
-        let is_it = |active: &ActiveExchange| active.vnode == vnode && !active.is_dry_run();
-        if let Some(at) = self.running.iter().position(is_it) {
-            let number = self.running.swap_remove(at).exchange.number();
-            self.cancel_work(|other| other == Some(number));
-        }
-    }
-
-    /// Drops the queued work of the exchanges whose number matches.
-    fn cancel_work(&mut self, is_cancelled: impl Fn(Option<u32>) -> bool) {
-        self.work_queue.retain(|work| !is_cancelled(work.own_number()));
-        self.held.cancel(is_cancelled);
-    }
-
-    fn is_busy(&self) -> bool {
-        !self.work_queue.is_empty() || self.held.has_ready()
-    }
-
-    /// Whether there is work that only the rate limits can hold back.
-    fn has_work(&self) -> bool {
-        self.held.has_ready() || !self.work_queue.is_empty() && !self.held.is_full()
+    /// Calls `then` once what `peer` has sent of `vnode` so far is merged or overruled.
+    fn after_disputes(
+        self: &Arc<ExchangeService>,
+        (vnode, peer): (VnodeId, MemberIndex),
+        then: impl FnOnce(&Arc<ExchangeService>) + Send + 'static,
+    ) {
+        let (exchanges, node) = (self.clone(), self.cluster.routes.node(peer));
+        self.disputes().after(vnode, move || {
+            if exchanges.cluster.routes.index(node) == Some(peer) {
+                then(&exchanges);
+            }
+        });
     }
 }
 
 /// Whether the effects answer a root hash with "no difference".
 fn is_same(effects: &[Effect]) -> bool {
     matches!(effects, [.., Effect::Send(Message { body: ExchangeBody::Same, .. })])
-}
-
-impl ActiveExchange {
-    fn is_dry_run(&self) -> bool {
-        matches!(self.reason, ExchangePurpose::DryRun(_))
-    }
 }
 
 impl ExchangeService {
@@ -391,6 +302,9 @@ impl ExchangeService {
             }
             return true;
         }
+        if self.disputes().is_full() {
+            return false;
+        }
         let next_message = mailbox.messages.lock().pop_front();
         if let Some((vnode, message)) = next_message {
             let link = self.replication.outbox(session.peer);
@@ -436,6 +350,9 @@ impl ExchangeService {
     fn idle_timeout(&self, session: &ExchangeSession) -> Duration {
         let now = self.now();
         let mut max_wait = IDLE_POLL_INTERVAL;
+        if self.disputes().is_full() {
+            return max_wait;
+        }
         let due = self.schedule.lock().due_at(self.cluster.routes.node(session.peer));
         let open = session.has_capacity(false)
             && !session.is_busy()
@@ -474,7 +391,7 @@ impl ExchangeService {
         let (now, is_eligible) =
             (self.now(), self.cluster.routes.reachability(peer).is_quorum_eligible());
         let locks = self.locks.lock();
-        let busy = |vnode| !locks.is_free(vnode, node, now);
+        let busy = |vnode| !locks.is_free(vnode, node, now) || self.disputes().blocks(vnode);
         let urgent = self.cluster.unsettled.read(|pending| pending.urgent(node, is_eligible, busy));
         let next = self.schedule.lock().next(node, now, urgent, busy);
         next.map(|(vnode, need)| (vnode, ExchangePurpose::Need(need)))
@@ -551,7 +468,8 @@ impl ExchangeService {
             }
             ExchangeBody::Collected(watermark, hashes) => {
                 self.renew_exchange_lock(session.peer, vnode);
-                self.gc.purge_dead_keys(vnode, watermark, hashes).await;
+                let sender = StateSender { peer: session.peer, watermark };
+                self.gc.purge_dead_keys(vnode, sender, hashes).await;
             }
             ExchangeBody::LastWritesRequest { known, ignored_authors } => {
                 if let Some(hashes) =
@@ -562,9 +480,10 @@ impl ExchangeService {
                 return;
             }
             ExchangeBody::LastWritesSent => {
-                let node = self.cluster.routes.node(session.peer);
-                return self.pending_sync.update_for(0..0, |pending, _| {
-                    pending.on_last_writes(node, vnode, message.exchange)
+                let (node, number) = (self.cluster.routes.node(session.peer), message.exchange);
+                return self.after_disputes((vnode, session.peer), move |exchanges| {
+                    let pending_sync = &exchanges.pending_sync;
+                    pending_sync.update_for(0..0, |it, _| it.on_last_writes(node, vnode, number));
                 });
             }
             _ => {}
@@ -673,20 +592,24 @@ impl ExchangeService {
 
     /// Handles the end of a peer's exchange: it has sent all differences found since its root hash
     /// was answered. It compared after that answer, so it covers the syncs that were pending then.
-    fn on_peer_exchange_done(&self, peer: MemberIndex, vnode: VnodeId, number: u32) {
+    fn on_peer_exchange_done(
+        self: &Arc<ExchangeService>,
+        peer: MemberIndex,
+        vnode: VnodeId,
+        number: u32,
+    ) {
         self.record_exchange(peer);
         if let Some(lock) = self.release_exchange_lock(peer, vnode, ExchangeOrigin::Remote(number))
             && let Some(start_mark) = lock.settles_up_to
         {
-            let peer = self.cluster.routes.node(peer);
             let compared = CompletedExchange {
                 vnode,
-                peer,
+                peer: self.cluster.routes.node(peer),
                 started_at: start_mark,
                 is_full: false,
                 peer_was_eligible: false,
             };
-            self.report_compared(&compared);
+            self.after_disputes((vnode, peer), move |it| it.report_compared(&compared));
         }
     }
 
@@ -772,7 +695,10 @@ impl ExchangeService {
                 Effect::Done(outcome) => {
                     if let Some(active) = session.abandon(own_number) {
                         self.release_lock_of(session.peer, &active);
-                        self.finish_exchange(session.peer, active, &outcome);
+                        let peer = session.peer;
+                        self.after_disputes((vnode, peer), move |exchanges| {
+                            exchanges.finish_exchange(peer, active, &outcome)
+                        });
                     }
                 }
                 Effect::Aborted => {

@@ -24,6 +24,7 @@ use crate::common::grace_period::GraceToken;
 use crate::engine::Engine;
 use crate::replication::Replication;
 use crate::request::Executor;
+use crate::request::replica::screening::StateSender;
 use kvorum_anti_entropy::author_progress::AuthorProgress;
 use kvorum_anti_entropy::exchange::ExchangeOutcome;
 use kvorum_anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage, promise_horizon};
@@ -302,7 +303,10 @@ impl GcService {
     fn confirm_candidate(&self) -> bool {
         let (me, store) = (self.cluster.routes.me(), &self.engine.store);
         let is_clean = |vnode: VnodeId| match self.cluster.routes.receives_writes(vnode, me) {
-            true => self.cluster.unsettled.read(|pending| pending.is_clean(vnode)),
+            true => {
+                self.cluster.unsettled.read(|pending| pending.is_clean(vnode))
+                    && !self.executor.receiver.screen.disputes.blocks(vnode)
+            }
             false => store.counts(vnode).key_count == 0,
         };
         if !self.watermarks.lock().can_confirm() {
@@ -467,14 +471,14 @@ impl GcService {
         is_conclusive && (!is_missing || start_watermark.common() >= highest.common())
     }
 
-    /// Merges the absence of the keys with these hashes on a peer whose watermark is `watermark`.
+    /// Merges the absence of the keys with these hashes on a peer.
     ///
     /// Flush markers stay until this node's own watermark covers them. Nothing else here would
     /// reject a late copy of the writes that they have removed.
     pub(super) async fn purge_dead_keys(
         &self,
         vnode: VnodeId,
-        watermark: &Watermark,
+        sender: StateSender<'_>,
         hashes: &[u64],
     ) {
         if hashes.is_empty() || self.engine.is_ignoring_changes() {
@@ -486,7 +490,7 @@ impl GcService {
         for key in keys.into_iter().filter(|key| flush_marker_scope(key).is_none()) {
             let (record, mut bytes) = (Record::FullState(Entry::new()), Vec::new());
             encode_full_state(&mut bytes, &key, &Entry::new());
-            if self.executor.receiver.merge(&mut batch, vnode, &key, &record, &bytes, watermark)
+            if self.executor.receiver.merge(&mut batch, vnode, &key, &record, &bytes, sender)
                 == MergeOutcome::Cold
             {
                 error!(vnode = vnode.0, "cannot read a deleted key from disk; it is not purged");

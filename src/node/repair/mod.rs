@@ -5,8 +5,10 @@ mod author_progress;
 pub(super) mod check_reply;
 pub(super) mod commands;
 pub mod data_loss;
+pub(crate) mod disputes;
 pub(super) mod exchange;
 mod exchange_mailbox;
+mod exchange_session;
 pub(super) mod expiry;
 pub(super) mod expiry_guard;
 pub(crate) mod gc_watermark;
@@ -35,6 +37,7 @@ use super::engine::Engine;
 use super::replication::Replication;
 use super::request::Executor;
 
+use disputes::DisputeResolver;
 use exchange::ExchangeService;
 use exchange_mailbox::ExchangeMailboxes;
 use expiry_guard::ExpiryGuard;
@@ -58,6 +61,8 @@ pub struct RepairService {
     pub(super) barriers: Arc<StreamBarriers>,
     check_replies: check_reply::HeldCheckReplies,
     resends: SharedResendState,
+    /// Disputes about values that one replica omits.
+    pub(crate) disputes: Arc<DisputeResolver>,
     /// Hinted handoff.
     pub hints: Arc<HandoffService>,
     /// Decides which expired keys may be deleted.
@@ -96,6 +101,7 @@ impl RepairService {
         let pending_sync = Arc::new(PendingSyncDriver::new(executor, &mailboxes));
         let gc = Arc::new(GcService::new(executor, &pending_sync));
         let barriers = Arc::new(StreamBarriers::new(executor));
+        let disputes = Arc::new(DisputeResolver::new(executor, &pending_sync, &mailboxes, options));
         let exchanges =
             ExchangeService::new(executor, &pending_sync, &gc, &barriers, mailboxes, options);
         let hints = Arc::new(HandoffService::new(executor, options.hints_max));
@@ -109,6 +115,7 @@ impl RepairService {
             exchanges: Arc::new(exchanges),
             pending_sync,
             barriers,
+            disputes,
             check_replies: Default::default(),
             resends: SharedResendState::default(),
             hints,

@@ -20,7 +20,8 @@ use kvorum_runtime::time::sleep;
 use kvorum_value::entry::Entry;
 use kvorum_value::state_part::PartEncoder;
 
-use super::exchange::{ExchangeService, ExchangeSession};
+use super::exchange::ExchangeService;
+use super::exchange_session::ExchangeSession;
 
 /// Interval between checks for the last acknowledgement.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -27,7 +27,8 @@ use kvorum_value::range_delta::RangeDelta;
 use kvorum_value::record::encode_range_delta;
 use kvorum_value::view::ValueKind;
 
-use super::exchange::{ExchangeService, ExchangeSession};
+use super::exchange::ExchangeService;
+use super::exchange_session::ExchangeSession;
 
 /// Elements hashed per lock acquisition, give or take a leaf.
 const SUMMED_AT_ONCE: usize = 4096;

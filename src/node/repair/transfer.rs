@@ -17,7 +17,7 @@ use crate::replication::pending_rpc::{PendingRpc, SentEntries};
 use kvorum_anti_entropy::exchange::{Effect, respond_to_keys};
 use kvorum_anti_entropy::key_list::KeySpan;
 use kvorum_anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
-use kvorum_anti_entropy::pending_sync::SyncSeq;
+use kvorum_anti_entropy::pending_sync::{PendingSync, SyncSeq};
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::limits::FORWARD_SIZE_MAX;
 use kvorum_base::time::UnixMs;
@@ -32,7 +32,8 @@ use kvorum_runtime::time::{Instant, sleep};
 use kvorum_storage::store::cold_read::ColdRecord;
 use kvorum_value::entry::Entry;
 
-use super::exchange::{ExchangeService, ExchangeSession};
+use super::exchange::ExchangeService;
+use super::exchange_session::ExchangeSession;
 use super::held_entries::{HeldOutput, HeldStep};
 
 /// No work is done while this much is queued on the link, which client traffic shares.
@@ -231,7 +232,14 @@ impl ExchangeService {
     }
 
     fn hold(&self, session: &mut ExchangeSession, step: HeldStep) {
-        session.held.push(step, self.replication.may_lack_txns(session.peer, &self.engine));
+        session.held.push(step, self.must_follow_streams(session.peer));
+    }
+
+    /// Whether entries for `peer` wait for a barrier. Those of a starting node may lack values, which
+    /// the peer can tell only if they bring no write that is still on its way.
+    fn must_follow_streams(&self, peer: MemberIndex) -> bool {
+        self.replication.may_lack_txns(peer, &self.engine)
+            || self.cluster.unsettled.read(PendingSync::is_returning)
     }
 
     /// Starts the barrier that the held entries wait for, if one is due.
@@ -250,7 +258,7 @@ impl ExchangeService {
         let mailbox = self.mailboxes.of(session.peer);
         // The peer acknowledges a dependent record only after this task has answered.
         let may_wait = || !session.link.is_closed() && !mailbox.has_entry_requests();
-        if self.replication.may_lack_txns(session.peer, &self.engine) {
+        if self.must_follow_streams(session.peer) {
             self.barriers.wait_for_streams(session.peer, &[vnode], may_wait).await;
         }
     }

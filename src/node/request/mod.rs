@@ -145,6 +145,7 @@ impl Executor {
         Arc::new_cyclic(|executor| {
             let receiver = Arc::new(ReplicaReceiver {
                 has_replica_reads: Default::default(),
+                screen: replica::screening::OmissionScreen::new(engine, cluster),
                 engine: engine.clone(),
                 cluster: cluster.clone(),
                 replication: replication.clone(),

@@ -81,6 +81,8 @@ impl OwnedTestMessage {
                 Message::PutWithWatermark { id, vnode, gc_watermark: &[7; 20], record: bytes }
             }
             kind::HISTORY => Message::History { body: bytes },
+            kind::POLL => Message::Poll { body: bytes },
+            kind::VOTES => Message::Votes { body: bytes },
             kind::RESUME_POINTS => Message::ResumePoints { body: bytes },
             kind::BARRIER => {
                 Message::Barrier { id, target: NodeId(self.vnode), is_link_new: a & 1 == 1 }

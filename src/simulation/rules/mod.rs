@@ -19,6 +19,7 @@ mod lost_files;
 mod memory_limits;
 mod multi_key;
 mod names;
+mod omissions;
 mod parallel_merges;
 mod quorums;
 mod regions;

@@ -8,6 +8,7 @@ use crate::log::frame::FrameKind;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_causality::context::CausalContext;
 use kvorum_causality::watermark::Watermark;
+use kvorum_value::entry::Entry;
 use kvorum_value::gc::RecordCoverage;
 use kvorum_value::plain_string::{PlainMerge, merge_plain};
 use kvorum_value::record::Record;
@@ -173,6 +174,31 @@ impl VnodeWrite<'_> {
         });
         self.vnode.hlc = self.vnode.hlc.max(hlc_max);
         merged
+    }
+
+    /// Adds the values of `theirs` that this replica has lost, and therefore takes for deleted.
+    pub fn take_back(&mut self, key: &[u8], theirs: &Entry) -> MergeOutcome {
+        let (seed, hash) = (self.seed(), self.seed().hash_key(key));
+        if self.vnode.has_keys_on_disk()
+            && fetch_locked(self.table.read(), (hash, key), &read_cached).is_err()
+            || self.find(hash, key).is_some_and(Block::is_cold)
+        {
+            return MergeOutcome::Cold;
+        }
+        let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
+        let flushed = self.vnode.flush_markers.flushed_context(key);
+        let mut entry = self.take_entry(hash, key);
+        entry.set_seed(seed);
+        let before = entry.digest(seed, hash);
+        entry.take_back(theirs);
+        flushed.into_iter().for_each(|seen| _ = entry.drop_flushed(&seen));
+        if entry.is_large() && !entry.has_cached_digest() {
+            entry.cache_digest(seed, hash);
+        }
+        self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
+        let is_changed = entry.digest(seed, hash) != before;
+        self.log_and_store(hash, key, entry, base, LoggableRecord::Insufficient);
+        if is_changed { MergeOutcome::Changed } else { MergeOutcome::Done }
     }
 
     /// Merges a delta or a tombstone whose write is above the GC watermark, if that needs no general

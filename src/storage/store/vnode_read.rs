@@ -215,6 +215,19 @@ impl<'a> VnodeRead<'a> {
         }
     }
 
+    /// The same for a comparison of dots: a plain string has no value, so it need not be loaded,
+    /// and a key that is not stored has an empty entry.
+    pub fn outline(&self, key: &[u8]) -> Entry {
+        let mut entry = match self.find(self.seed.hash_key(key), key).map(Block::encoding) {
+            Some(Encoding::Plain(plain)) => Entry::outline_of(&plain),
+            Some(Encoding::ColdPlain(stub)) => Entry::outline_of(&stub.plain),
+            Some(_) => self.entry(key).unwrap_or_default(),
+            None => Entry::new(),
+        };
+        entry.set_seed(self.seed);
+        entry
+    }
+
     /// The digest of the full local state of `key`, including its causal history.
     pub fn state_digest(&self, key: &[u8]) -> Digest {
         let hash = self.seed.hash_key(key);

@@ -37,7 +37,7 @@ pub fn compress(content: &[u8]) -> Vec<u8> {
 /// Writes a file block by block.
 pub(super) struct BlockWriter<W> {
     out: W,
-    checksum: u64,
+    pub(super) checksum: u64,
     block: Vec<u8>,
     pub(super) size: u64,
 }
@@ -46,8 +46,12 @@ impl<W: Write> BlockWriter<W> {
     pub(super) fn create(mut out: W) -> io::Result<BlockWriter<W>> {
         let header = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
         out.write_all(&header)?;
-        let (checksum, size) = (xxh3_64(&header), HEADER_SIZE as u64);
-        Ok(BlockWriter { out, checksum, block: Vec::new(), size })
+        Ok(BlockWriter::resume(out, xxh3_64(&header), HEADER_SIZE as u64))
+    }
+
+    /// Continues a file of `size` bytes, whose last block has this checksum.
+    pub(super) fn resume(out: W, checksum: u64, size: u64) -> BlockWriter<W> {
+        BlockWriter { out, checksum, block: Vec::new(), size }
     }
 
     pub(super) fn write_content(&mut self, content: &[u8]) -> io::Result<()> {
@@ -114,6 +118,11 @@ impl<R: Read> BlockReader<R> {
             consumed: 0,
             is_complete: false,
         })
+    }
+
+    /// The offset and the checksum at the end of the last block, if all of it is consumed.
+    pub(super) fn block_end(&self) -> Option<(u64, u64)> {
+        (self.consumed == self.content.len()).then_some((self.next_offset, self.checksum))
     }
 
     /// The error for damage in the last block.

@@ -12,6 +12,7 @@ mod catalog;
 pub mod create;
 #[cfg(any(test, feature = "simulation"))]
 pub mod fixtures;
+pub mod growing;
 mod input;
 mod keyspaces;
 pub(super) mod marker;

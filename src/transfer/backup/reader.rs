@@ -31,9 +31,7 @@ impl<R: Read> BackupReader<R> {
 
     /// The next key, and the types of its values: at least one. Unread values are skipped.
     pub(super) fn next_key(&mut self) -> io::Result<Option<(KeyHeader, Vec<ValueKind>)>> {
-        while !self.unread.is_empty() {
-            self.read_value(&mut |_| Ok(()))?;
-        }
+        self.skip_values()?;
         let input = &mut self.input;
         let kinds = input.list(|input| {
             let kind = KINDS.get(usize::from(input.byte()?));
@@ -49,6 +47,19 @@ impl<R: Read> BackupReader<R> {
         self.unread.extend(kinds.iter().rev());
         self.keys += 1;
         Ok(Some((KeyHeader { database, name, expire_at }, kinds)))
+    }
+
+    /// Skips the unread values of that key.
+    pub(super) fn skip_values(&mut self) -> io::Result<()> {
+        while !self.unread.is_empty() {
+            self.read_value(&mut |_| Ok(()))?;
+        }
+        Ok(())
+    }
+
+    /// As [`BlockReader::block_end`].
+    pub(super) fn block_end(&self) -> Option<(u64, u64)> {
+        self.input.block_end()
     }
 
     /// Reads the next value of that key.

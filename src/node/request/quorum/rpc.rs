@@ -11,6 +11,7 @@ use crate::common::VnodeRequest;
 use crate::common::batch::Batch;
 use crate::common::slab::SlabKey;
 use crate::replication::pending_rpc::{PendingRpc, QuorumRpc};
+use crate::request::replica::screening::StateSender;
 use kvorum_base::hash::Digest;
 use kvorum_base::id::MemberIndex;
 use kvorum_base::time::UnixMs;
@@ -150,13 +151,17 @@ impl QuorumCoordinator {
             return;
         }
         self.on_rpc_reply(batch, peer, id, |batch, operation, rpc| {
-            self.interpret_verdict(batch, operation, rpc, &verdict)
+            let response = self.interpret_verdict(batch, peer, operation, rpc, &verdict);
+            let is_disputed = matches!(verdict, CheckResponse::Differs(_))
+                && self.receiver.screen.disputes.may_remove(operation.work.key(rpc.key_index));
+            (!is_disputed).then_some(response)
         });
     }
 
     fn interpret_verdict(
         &self,
         batch: &mut Batch,
+        peer: MemberIndex,
         operation: &QuorumTask,
         rpc: &ReplicaRequest,
         verdict: &CheckResponse<'_>,
@@ -177,7 +182,7 @@ impl QuorumCoordinator {
             CheckResponse::Differs(bytes) => {
                 let (seed, hash) =
                     (self.engine.store.seed(), self.engine.store.seed().hash_key(key));
-                let record = record::decode(bytes).ok().map(|(_, record)| record);
+                let record = record::decode_with_seed(bytes, seed).ok().map(|(_, record)| record);
                 if !operation.machine.should_merge_entry(rpc) {
                     let known = record.map(|record| record.summary(seed, hash));
                     let theirs = known.unwrap_or_else(EntrySummary::absent);
@@ -190,8 +195,8 @@ impl QuorumCoordinator {
                 let mut is_new = false;
                 match record.as_ref().filter(|record| record.verify()) {
                     Some(record) => {
-                        let merged =
-                            self.receiver.merge(batch, vnode, key, record, bytes, &Watermark::NONE);
+                        let sender = StateSender { peer, watermark: &Watermark::NONE };
+                        let merged = self.receiver.merge(batch, vnode, key, record, bytes, sender);
                         is_new = merged == MergeOutcome::Changed;
                     }
                     // An empty reply means that the peer has no entry.
@@ -212,16 +217,17 @@ impl QuorumCoordinator {
     /// Handles a peer's reply to a read repair; `ok` is whether it was stored.
     pub(crate) fn on_put_ack(&self, batch: &mut Batch, peer: MemberIndex, id: u64, ok: bool) {
         let reply = if ok { ReplicaResponse::Same } else { ReplicaResponse::Rejected };
-        self.on_rpc_reply(batch, peer, id, |_, _, _| reply);
+        self.on_rpc_reply(batch, peer, id, |_, _, _| Some(reply));
     }
 
-    /// Handles one reply from `peer`, which `read` interprets.
+    /// Handles one reply from `peer`, which `read` interprets. If that cannot yet, the peer is
+    /// checked again.
     fn on_rpc_reply(
         &self,
         batch: &mut Batch,
         peer: MemberIndex,
         id: u64,
-        read: impl FnOnce(&mut Batch, &QuorumTask, &ReplicaRequest) -> ReplicaResponse,
+        read: impl FnOnce(&mut Batch, &QuorumTask, &ReplicaRequest) -> Option<ReplicaResponse>,
     ) {
         self.cluster.routes.set_slow(peer, false);
         let asked = {
@@ -254,11 +260,11 @@ impl QuorumCoordinator {
                 locked => locked,
             },
         };
-        let Some(mut operation) = locked else {
+        let answered = locked.and_then(|one| Some((read(batch, &one, &rpc)?, one)));
+        let Some((reply, mut operation)) = answered else {
             let again = self.register_rpc(batch, slab_key, rpc);
             return again.into_iter().for_each(|id| self.check_later(id, ASK_AGAIN_MS));
         };
-        let reply = read(batch, &operation, &rpc);
         self.update_operation(batch, slab_key, &mut operation, |machine, effects| {
             machine.on_response(rpc, reply, effects);
         });

@@ -23,6 +23,7 @@ use kvorum_value::record::{decode_key, decode_with_seed, is_dependent, is_txn};
 
 use super::ReplicaReceiver;
 use super::large_record::PartialRecord;
+use super::screening::StateSender;
 use super::waiting_records::{WAIT_MS, WaitingRecords};
 
 /// The waiting records of a link, shared by its reader and a timer task.
@@ -41,11 +42,11 @@ impl ReplicaReceiver {
         if waiting.is_empty() {
             return Vec::new();
         }
-        let mut has_failed = false;
+        let (sender, mut has_failed) = (StateSender { peer, watermark: &Watermark::NONE }, false);
         let done = waiting.retry(|vnode, bytes, may_wait| {
             // A transaction's other records are due once the entries have arrived.
-            let as_direct = (!may_wait && is_txn(bytes)).then_some(Watermark::NONE);
-            let merged = self.merge_encoded(batch, vnode, bytes, as_direct.as_ref());
+            let as_direct = (!may_wait && is_txn(bytes)).then_some(sender);
+            let merged = self.merge_encoded(batch, vnode, bytes, as_direct);
             has_failed |=
                 !merged.is_stored && !merged.lacks_base && self.accepts_changes_for(vnode);
             !merged.lacks_base

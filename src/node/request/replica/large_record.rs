@@ -22,6 +22,7 @@ use kvorum_value::record::{decode_txn, is_dependent, is_slow_to_merge};
 use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use super::merge::MergeResult;
+use super::screening::StateSender;
 use crate::cluster::capabilities::Capability;
 use crate::engine::data_loss::LogOutage;
 use crate::request::Executor;
@@ -83,7 +84,7 @@ impl ReplicaReceiver {
         spawn(async move {
             let (executor, held) = (node.clone(), waiting.clone());
             let mut merged = spawn_blocking(move || {
-                let merged = executor.merge_and_commit(&complete);
+                let merged = executor.merge_and_commit(peer, &complete);
                 if merged.lacks_base {
                     executor.receiver.add_waiting_record(peer, &waiting, &complete);
                 }
@@ -116,15 +117,12 @@ impl ReplicaReceiver {
 
 impl Executor {
     /// Merges the record and reports whether it is in the WAL.
-    fn merge_and_commit(&self, complete: &PartialRecord) -> MergeResult {
+    fn merge_and_commit(&self, peer: MemberIndex, complete: &PartialRecord) -> MergeResult {
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let merged = self.receiver.merge_direct(
-            &mut batch,
-            complete.vnode,
-            &complete.record,
-            &Watermark::NONE,
-        );
+        let sender = StateSender { peer, watermark: &Watermark::NONE };
+        let merged =
+            self.receiver.merge_direct(&mut batch, complete.vnode, &complete.record, sender);
         let is_stored =
             self.commit_batch_blocking(&mut batch).is_ok() && !self.engine.is_ignoring_changes();
         MergeResult { is_stored: is_stored && !merged.lacks_base, ..merged }

@@ -18,10 +18,13 @@ use kvorum_storage::store::merge::MergeOutcome;
 use kvorum_storage::store::off_lock_write::{self, KeySnapshot};
 use kvorum_storage::store::txn::TxnGuard;
 use kvorum_storage::store::vnode_write::VnodeWrite;
+use kvorum_value::entry::Entry;
 use kvorum_value::record::{self, LARGE_RECORD_SIZE, Record};
 
 use super::ReplicaReceiver;
 use super::dependent_record::{SharedWaitingRecords, is_any_base_missing};
+use super::dispute_queue::{Dispute, DisputedState};
+use super::screening::{IncomingState, Screening, StateSender};
 use crate::request::offload::OFF_LOCK_ATTEMPTS;
 use crate::request::txn::{SHORT_COMMANDS_MAX, sorted_vnodes};
 
@@ -149,38 +152,37 @@ impl ReplicaReceiver {
         !self.engine.is_ignoring_changes() && vnode.0 < self.cluster.routes.vnodes()
     }
 
-    /// Merges a record sent outside the stream by a peer whose GC watermark is `peer_watermark`:
-    /// see [`VnodeWrite::merge_with_watermark`].
+    /// Merges a record that was sent outside the stream.
     pub(crate) fn merge_direct(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        peer_watermark: &Watermark,
+        sender: StateSender<'_>,
     ) -> MergeResult {
-        let merged = self.merge_encoded(batch, vnode, bytes, Some(peer_watermark));
+        let merged = self.merge_encoded(batch, vnode, bytes, Some(sender));
         if merged.is_new_txn {
             self.cluster.unsettled.on_change(&self.engine.node_state, PendingSync::on_resent_txn);
         }
         merged
     }
 
-    /// A record from a stream has no `peer_watermark`. Then the orphan check, which takes two
+    /// A record from a stream has no `sender`. Then the orphan check, which takes two
     /// locks, is skipped, and nothing is merged of a transaction that has to wait.
     pub(super) fn merge_encoded(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        peer_watermark: Option<&Watermark>,
+        sender: Option<StateSender<'_>>,
     ) -> MergeResult {
         if !self.accepts_changes_for(vnode) {
             return MergeResult::default();
         }
         match bytes.len() > LARGE_RECORD_SIZE {
             // Move the runtime's other tasks to another thread meanwhile.
-            true => block_in_place(|| self.decode_and_merge(batch, vnode, bytes, peer_watermark)),
-            false => self.decode_and_merge(batch, vnode, bytes, peer_watermark),
+            true => block_in_place(|| self.decode_and_merge(batch, vnode, bytes, sender)),
+            false => self.decode_and_merge(batch, vnode, bytes, sender),
         }
     }
 
@@ -189,25 +191,20 @@ impl ReplicaReceiver {
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        peer_watermark: Option<&Watermark>,
+        sender: Option<StateSender<'_>>,
     ) -> MergeResult {
         let seed = self.engine.store.seed();
         if let Some(parts) = record::decode_txn(bytes) {
-            return self.merge_txn(
-                batch,
-                vnode,
-                &parts.unwrap_or_default(),
-                peer_watermark.is_none(),
-            );
+            return self.merge_txn(batch, vnode, &parts.unwrap_or_default(), sender.is_none());
         }
         match record::decode_with_seed(bytes, seed) {
             Ok((key, mut record)) if record.verify() => {
                 if matches!(record, Record::FullState(_)) {
                     record.cache_digest(seed, seed.hash_key(key));
                 }
-                let before = peer_watermark.and_then(|_| self.orphan_check(vnode, key, &record));
-                let mut merge = || match peer_watermark {
-                    Some(watermark) => self.merge(batch, vnode, key, &record, bytes, watermark),
+                let before = sender.and_then(|_| self.orphan_check(vnode, key, &record));
+                let mut merge = || match sender {
+                    Some(sender) => self.merge(batch, vnode, key, &record, bytes, sender),
                     None => {
                         let streamed = IncomingRecord { vnode, key, record: Some(&record), bytes };
                         self.merge_all(batch, &[streamed], &Watermark::NONE)
@@ -226,7 +223,8 @@ impl ReplicaReceiver {
         MergeResult::default()
     }
 
-    /// Merges `record`, encoded as `bytes`, into the local state of `key`, outside a stream.
+    /// Merges `record`, encoded as `bytes`, into the local state of `key`, outside a stream. What it
+    /// would remove by silence alone waits for a [dispute](super::screening).
     pub(crate) fn merge(
         &self,
         batch: &mut Batch,
@@ -234,17 +232,73 @@ impl ReplicaReceiver {
         key: &[u8],
         record: &Record<'_>,
         bytes: &[u8],
+        sender: StateSender<'_>,
+    ) -> MergeOutcome {
+        let state = IncomingState { sender, vnode, key, record, bytes: Some(bytes) };
+        let incoming = IncomingRecord { vnode, key, record: Some(record), bytes };
+        match self.screen.screen(batch, state) {
+            Ok(Screening::Merge) => self.merge_screened(batch, incoming, sender.watermark),
+            Ok(Screening::MergeNewWrites) => self.merge_screened(batch, incoming, &Watermark::NONE),
+            Ok(Screening::MergeInstead(entry)) => {
+                let mut bytes = Vec::new();
+                record::encode_full_state(&mut bytes, key, &entry);
+                let corrected = IncomingRecord { record: None, bytes: &bytes, ..incoming };
+                self.merge_screened(batch, corrected, sender.watermark)
+            }
+            Ok(Screening::Defer) => MergeOutcome::Done,
+            Err(_) => MergeOutcome::Cold,
+        }
+    }
+
+    fn merge_screened(
+        &self,
+        batch: &mut Batch,
+        record: IncomingRecord<'_>,
         peer_watermark: &Watermark,
     ) -> MergeOutcome {
-        let merged = self.merge_all(
-            batch,
-            &[IncomingRecord { vnode, key, record: Some(record), bytes }],
-            peer_watermark,
-        );
+        let merged = self.merge_all(batch, &[record], peer_watermark);
         if merged == MergeOutcome::Changed {
             self.cluster.unsettled.on_change(&self.engine.node_state, PendingSync::on_key_repaired);
         }
         merged
+    }
+
+    /// Merges the state of a dispute that the peer has won. Returns whether that has succeeded.
+    pub(crate) fn merge_disputed(&self, batch: &mut Batch, dispute: &Dispute) -> bool {
+        let Dispute { vnode, ref key, ref peer_watermark, .. } = *dispute;
+        match &dispute.state {
+            DisputedState::Record(bytes) => {
+                let record = IncomingRecord { vnode, key, record: None, bytes };
+                self.merge_screened(batch, record, peer_watermark) != MergeOutcome::Cold
+            }
+            DisputedState::Assembled(entry) => self.executor.upgrade().is_some_and(|executor| {
+                executor.merge_state(vnode, key, entry, peer_watermark).is_some()
+            }),
+        }
+    }
+
+    /// Takes back the values of a dispute that this node has lost. Returns whether it lacked any;
+    /// `None` if its entry cannot be read.
+    pub(crate) fn take_back(&self, batch: &mut Batch, dispute: &Dispute) -> Option<bool> {
+        let (vnode, key, store) = (dispute.vnode, &dispute.key, &self.engine.store);
+        let theirs = match &dispute.state {
+            DisputedState::Assembled(entry) => (**entry).clone(),
+            DisputedState::Record(bytes) => match record::decode_with_seed(bytes, store.seed()) {
+                Ok((_, Record::Plain(plain))) => Entry::from_plain(&plain),
+                Ok((_, Record::FullState(entry))) => entry,
+                Ok((_, Record::RangeDelta(delta))) => delta.entry().clone(),
+                _ => unreachable!("only a verified state is disputed"),
+            },
+        };
+        let merged = self.engine.run_loading_blocking(batch, |batch| {
+            match store.write(vnode, batch.now, |keys| keys.take_back(key, &theirs)) {
+                MergeOutcome::Cold => Err(ColdKeys::from_elem(key.clone(), 1)),
+                merged => Ok(merged),
+            }
+        });
+        self.local.blocked.signal_changed_keys(batch, [&key[..]]);
+        self.engine.require_commit(batch, vnode);
+        Some(merged.ok()? == MergeOutcome::Changed)
     }
 
     /// Merges the records of a transaction.

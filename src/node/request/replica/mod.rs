@@ -11,10 +11,12 @@ use kvorum_metrics::counters::Metrics;
 use super::Executor;
 
 pub(crate) mod dependent_record;
+pub(crate) mod dispute_queue;
 pub(crate) mod large_record;
 pub(crate) mod merge;
 mod orphans;
 mod parallel_merge;
+pub(crate) mod screening;
 mod state_in_parts;
 mod waiting_records;
 
@@ -26,5 +28,6 @@ pub(crate) struct ReplicaReceiver {
     pub(super) local: Arc<LocalExecutor>,
     pub(super) executor: Weak<Executor>,
     pub(super) metrics: Arc<Metrics>,
+    pub(crate) screen: screening::OmissionScreen,
     pub(super) has_replica_reads: parallel_merge::ReplicaReadFlag,
 }

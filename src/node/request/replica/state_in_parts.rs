@@ -21,6 +21,7 @@ use kvorum_value::state_part::{PartAssembly, StatePart};
 
 use super::ReplicaReceiver;
 use super::merge::MergeResult;
+use super::screening::{IncomingState, Screening, StateSender};
 
 impl ReplicaReceiver {
     /// Adds a part to the state that is arriving on a link. Returns its key and entry once it is
@@ -63,7 +64,8 @@ impl ReplicaReceiver {
                 return done(MergeResult::default());
             }
             let (key, theirs) = assembly.finish();
-            match executor.merge_state(vnode, &key, &theirs, &peer_watermark) {
+            let sender = StateSender { peer, watermark: &peer_watermark };
+            match executor.screen_and_merge_state(sender, vnode, &key, theirs) {
                 Some(merged) => done(merged),
                 None => executor.replication.close_link(peer),
             }
@@ -72,7 +74,27 @@ impl ReplicaReceiver {
 }
 
 impl Executor {
-    fn merge_state(
+    fn screen_and_merge_state(
+        &self,
+        sender: StateSender<'_>,
+        vnode: VnodeId,
+        key: &[u8],
+        theirs: Entry,
+    ) -> Option<MergeResult> {
+        let (mut batch, record) = (self.batch(), &Record::FullState(theirs.clone()));
+        self.begin(&mut batch);
+        let state = IncomingState { sender, vnode, key, record, bytes: None };
+        match self.receiver.screen.screen(&mut batch, state).ok()? {
+            Screening::Merge => self.merge_state(vnode, key, &theirs, sender.watermark),
+            Screening::MergeNewWrites => self.merge_state(vnode, key, &theirs, &Watermark::NONE),
+            Screening::MergeInstead(entry) => {
+                self.merge_state(vnode, key, &entry, sender.watermark)
+            }
+            Screening::Defer => Some(MergeResult { is_stored: true, ..MergeResult::default() }),
+        }
+    }
+
+    pub(super) fn merge_state(
         &self,
         vnode: VnodeId,
         key: &[u8],

@@ -137,7 +137,7 @@ pub(super) fn status_names(
 /// The fields of INFO by which these nodes call a replica damaged. Nodes that do not answer have
 /// none.
 pub(super) fn damage_reports(nodes: &Nodes, ids: &BTreeSet<usize>) -> Vec<String> {
-    let fields = [("persistence", "damaged_vnodes"), ("quorum", "silent_losses")];
+    let fields = [("persistence", "damaged_vnodes"), ("peers", "silent_losses")];
     let report = |id, (section, field)| {
         let value = nodes.info(id, section, field).ok()?;
         (!value.is_empty() && value != "0").then(|| format!("n{id} has {field}:{value}"))

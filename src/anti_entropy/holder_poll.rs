@@ -1,0 +1,178 @@
+//! The poll that decides whether a value which one replica omits was deleted or lost (sans-I/O).
+//!
+//! A replica purges a tombstone only after enough others have the delete: all of them under a
+//! [common watermark](super::gc_watermark), and W of one quorum group under
+//! [author watermarks](super::author_progress). So if too many replicas still hold the value, there
+//! was no delete.
+//!
+//! ```text
+//!   the lacker has     holders that overrule it
+//!   a common watermark         two
+//!   author watermarks          two, and N−W+1 in each quorum group
+//! ```
+//!
+//! Invariants: no replica decides on its own copy alone. A second replica that omits the value
+//! proves the delete, since one fault cannot explain both.
+
+use kvorum_base::id::NodeId;
+
+/// A replica's answer about one value. Its discriminant is its code on the wire.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Vote {
+    /// It may lack writes, so its copy proves nothing.
+    Abstains,
+    /// It has the value.
+    Holds,
+    /// It has the value, but runs on a directory that may be a snapshot from before the delete.
+    HoldsUnchecked,
+    /// It knows the value's write, and lacks the value.
+    Omits,
+    /// The same, and it has purged deletes that not all replicas have.
+    OmitsEarly,
+    /// It has a flush marker that covers the value.
+    Flushed,
+}
+
+impl Vote {
+    /// The vote with this code. One of a later release counts as an abstention.
+    pub fn from_code(code: u8) -> Vote {
+        use Vote::*;
+        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed];
+        all.get(usize::from(code)).copied().unwrap_or(Abstains)
+    }
+}
+
+/// The result of a poll, from the least reason to keep the value to the most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Verdict {
+    /// Another replica knows of the delete.
+    Deleted,
+    /// The votes allow both a delete and a loss.
+    Undecided,
+    /// No delete can have missed a holder, but a second one has not voted yet.
+    Suspect,
+    /// The lacker has lost the value.
+    Lost,
+}
+
+/// The replicas of a vnode, by quorum group.
+#[derive(Clone, Debug, Default)]
+pub struct Electorate {
+    /// Each group's members, and how many of them overlap its write quorums.
+    pub groups: Vec<(Vec<NodeId>, usize)>,
+}
+
+impl Electorate {
+    /// All replicas.
+    pub fn replicas(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.groups.iter().flat_map(|(members, _)| members).copied()
+    }
+}
+
+/// The votes on one value.
+#[derive(Clone, Debug)]
+pub struct HolderPoll {
+    lacker: NodeId,
+    /// Whether the lacker may have purged a delete that not all replicas have.
+    may_purge_early: bool,
+    votes: Vec<(NodeId, Vote)>,
+}
+
+impl HolderPoll {
+    /// Begins a poll. `may_purge_early` holds until the lacker has voted.
+    pub fn new(lacker: NodeId, may_purge_early: bool) -> HolderPoll {
+        HolderPoll { lacker, may_purge_early, votes: Vec::new() }
+    }
+
+    /// Records the vote of a replica.
+    pub fn on_vote(&mut self, voter: NodeId, vote: Vote) {
+        match vote {
+            Vote::Omits | Vote::OmitsEarly if voter == self.lacker => {
+                self.may_purge_early = vote == Vote::OmitsEarly;
+            }
+            _ => self.votes.push((voter, vote)),
+        }
+    }
+
+    /// Whether the value was deleted, whatever the other replicas say.
+    pub fn is_closed(&self) -> bool {
+        self.votes
+            .iter()
+            .any(|(_, it)| matches!(it, Vote::Omits | Vote::OmitsEarly | Vote::Flushed))
+    }
+
+    /// The verdict by the votes so far.
+    pub fn verdict(&self, electorate: &Electorate) -> Verdict {
+        let holds = |node: NodeId| {
+            self.votes.contains(&(node, Vote::Holds))
+                || !self.may_purge_early && self.votes.contains(&(node, Vote::HoldsUnchecked))
+        };
+        let is_covered = |(members, needed): &(Vec<NodeId>, usize)| {
+            members.iter().filter(|&&node| holds(node)).count() >= *needed
+        };
+        let holders = electorate.replicas().filter(|&node| holds(node)).count();
+        match self.may_purge_early {
+            _ if self.is_closed() => Verdict::Deleted,
+            true if holders >= 2 && electorate.groups.iter().all(is_covered) => Verdict::Lost,
+            false if holders >= 2 => Verdict::Lost,
+            false if holders == 1 && electorate.replicas().count() > 2 => Verdict::Suspect,
+            _ => Verdict::Undecided,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::*;
+    use super::Vote::*;
+    use super::*;
+
+    /// The verdict if n1 is the lacker. Each group needs two holders, and `votes` begin with n1's.
+    fn verdict(group_size: usize, votes: &[Vote]) -> Verdict {
+        let nodes = Vec::from_iter((1..=votes.len() as u16).map(NodeId));
+        let groups = nodes.chunks(group_size).map(|members| (members.to_vec(), 2)).collect();
+        let mut poll = HolderPoll::new(NodeId(1), true);
+        nodes.iter().zip(votes).for_each(|(&node, &vote)| poll.on_vote(node, vote));
+        poll.verdict(&Electorate { groups })
+    }
+
+    #[test]
+    fn two_holders_overrule_one_lacker() {
+        assert_eq!(verdict(3, &[Omits, Holds, Holds]), Lost);
+        assert_eq!(verdict(3, &[OmitsEarly, Holds, Holds]), Lost);
+        assert_eq!(verdict(5, &[Omits, Holds, Holds, Abstains, Abstains]), Lost);
+    }
+
+    #[test]
+    fn one_holder_overrules_nobody() {
+        assert_eq!(verdict(3, &[Omits, Holds, Abstains]), Suspect);
+        assert_eq!(verdict(3, &[OmitsEarly, Holds, Abstains]), Undecided);
+        assert_eq!(verdict(3, &[Abstains, Holds, Abstains]), Undecided);
+        assert_eq!(verdict(2, &[Omits, Holds]), Undecided);
+    }
+
+    #[test]
+    fn second_lacker_or_flush_marker_proves_the_delete() {
+        assert_eq!(verdict(5, &[Omits, Holds, Holds, Holds, Omits]), Deleted);
+        assert_eq!(verdict(3, &[Flushed, Holds, Holds]), Deleted);
+    }
+
+    #[test]
+    fn early_purge_is_overruled_only_in_every_group() {
+        assert_eq!(verdict(3, &[OmitsEarly, Abstains, Abstains, Holds, Holds, Holds]), Undecided);
+        assert_eq!(verdict(3, &[OmitsEarly, Holds, Holds, Holds, Holds, Abstains]), Lost);
+    }
+
+    #[test]
+    fn possible_snapshot_counts_only_against_a_common_watermark() {
+        assert_eq!(verdict(3, &[OmitsEarly, Holds, HoldsUnchecked]), Undecided);
+        assert_eq!(verdict(3, &[Omits, HoldsUnchecked, HoldsUnchecked]), Lost);
+    }
+
+    #[test]
+    fn votes_keep_their_codes() {
+        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Abstains];
+        assert_eq!([0, 1, 2, 3, 4, 5, 6].map(Vote::from_code), all);
+        assert!(all.into_iter().all(|vote| Vote::from_code(vote as u8) == vote));
+    }
+}

@@ -1,0 +1,191 @@
+//! Resolves [disputes](crate::request::replica::dispute_queue), so that one replica that has lost
+//! records does not delete them on the others.
+//!
+//! ```text
+//!                           on the replica that holds the value     on the one that omits it
+//!   poll ─┬─ Lost           keep it                                 take it back
+//!         ├─ Suspect        keep it until another replica can vote
+//!         └─ otherwise      set the key aside, sync, and drop it
+//! ```
+//!
+//! Each side runs its own poll, so no node changes its data on the word of one peer.
+
+mod poll;
+pub(crate) mod set_aside;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvorum_anti_entropy::holder_poll::{HolderPoll, Verdict};
+use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::time::timeout;
+use kvorum_runtime::{error, warn};
+use kvorum_value::omission::Omission;
+
+use super::exchange_mailbox::ExchangeMailboxes;
+use super::pending_sync::PendingSyncDriver;
+use crate::common::options::Options;
+use crate::request::Executor;
+use crate::request::replica::dispute_queue::{Dispute, DisputeQueue};
+
+use poll::{Ballot, PollService};
+use set_aside::SetAsideFiles;
+
+/// While there are set-aside files, they are listed this often: an operator may remove them.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What to do about one dispute.
+#[derive(Clone, Copy, Debug)]
+struct Resolution {
+    /// Merge the peer's state, and so drop local values.
+    drops: bool,
+    /// Take the peer's values back.
+    takes_back: bool,
+}
+
+/// The background job that resolves this node's disputes.
+pub(crate) struct DisputeResolver {
+    executor: Arc<Executor>,
+    pending_sync: Arc<PendingSyncDriver>,
+    mailboxes: ExchangeMailboxes,
+    pub(crate) polls: Arc<PollService>,
+    /// The keys that it has dropped.
+    pub(crate) set_aside: SetAsideFiles,
+}
+
+impl DisputeResolver {
+    pub(super) fn new(
+        executor: &Arc<Executor>,
+        pending_sync: &Arc<PendingSyncDriver>,
+        mailboxes: &ExchangeMailboxes,
+        options: &Options,
+    ) -> DisputeResolver {
+        DisputeResolver {
+            executor: executor.clone(),
+            pending_sync: pending_sync.clone(),
+            mailboxes: mailboxes.clone(),
+            polls: Arc::new(PollService::new(executor)),
+            set_aside: SetAsideFiles::new(&executor.engine, &executor.metrics, options),
+        }
+    }
+
+    fn queue(&self) -> &DisputeQueue {
+        &self.executor.receiver.screen.disputes
+    }
+
+    pub(crate) async fn run(self: Arc<DisputeResolver>) {
+        let resolver = self.clone();
+        let _ = spawn_blocking(move || resolver.set_aside.open()).await;
+        loop {
+            let (round, last) = self.queue().take_round();
+            let resolver = self.clone();
+            if !round.is_empty() {
+                let resolutions = self.decide(&round).await;
+                let is_done = spawn_blocking(move || resolver.apply(&round, &resolutions)).await;
+                self.queue().close_round(last, !is_done.unwrap_or(false));
+                self.mailboxes.wake_all();
+            } else if self.set_aside.files().is_empty() {
+                self.queue().wake.notified().await;
+            } else if timeout(SWEEP_INTERVAL, self.queue().wake.notified()).await.is_err() {
+                let _ = spawn_blocking(move || resolver.set_aside.sweep()).await;
+            }
+        }
+    }
+
+    /// Polls the replicas about all witnesses of a round.
+    async fn decide(&self, round: &[Dispute]) -> Vec<Resolution> {
+        let Executor { cluster, engine, .. } = &*self.executor;
+        let mut ballots = Vec::new();
+        for Dispute { peer, vnode, key, peer_watermark, removal, rejection, .. } in round {
+            let mut add = |omission: &Omission, poll: HolderPoll| {
+                let ballot = |it| Ballot::new((*vnode, key), it, &omission.required, poll.clone());
+                ballots.extend(omission.witnesses.iter().map(ballot));
+            };
+            if let Some(removal) = removal {
+                // Only an exchange's entries come with a watermark.
+                let may_purge_early = peer_watermark.has_authors() || peer_watermark.is_none();
+                add(&removal.omission, HolderPoll::new(*peer, may_purge_early));
+            }
+            if let Some(omission) = rejection {
+                let may_purge_early = engine.store.watermark(*vnode).has_authors();
+                add(omission, HolderPoll::new(cluster.id(), may_purge_early));
+            }
+        }
+        let mut verdicts = self.polls.run(ballots).await.into_iter();
+        let mut verdict_on = |omission: &Omission| {
+            verdicts.by_ref().take(omission.witnesses.len()).max().unwrap_or(Verdict::Deleted)
+        };
+        let mut overruled = BTreeSet::new();
+        let resolutions = Vec::from_iter(round.iter().map(|dispute| {
+            let drops = dispute.removal.as_ref().is_some_and(|removal| {
+                match verdict_on(&removal.omission) {
+                    Verdict::Deleted | Verdict::Undecided => true,
+                    Verdict::Suspect => removal.may_be_outdated,
+                    Verdict::Lost => {
+                        overruled.insert(dispute.peer);
+                        false
+                    }
+                }
+            });
+            let takes_back = dispute.rejection.as_ref().map(&mut verdict_on) == Some(Verdict::Lost);
+            Resolution { drops, takes_back }
+        }));
+        for peer in overruled {
+            warn!(%peer, "a peer lacks values that the other replicas hold; keeping them");
+        }
+        resolutions
+    }
+
+    /// Changes the store, and returns whether all of that is in the WAL. Blocks on the disk.
+    fn apply(&self, round: &[Dispute], resolutions: &[Resolution]) -> bool {
+        let Executor { cluster, receiver, metrics, .. } = &*self.executor;
+        // After a loss or a reset, the watermarks of earlier states may be void.
+        let is_current = |dispute: &Dispute| {
+            cluster.routes.receives_writes(dispute.vnode, cluster.routes.me())
+                && cluster.unsettled.read(|pending| pending.has_all_since(dispute.opened_at))
+        };
+        let (current, void): (Vec<_>, Vec<_>) =
+            round.iter().zip(resolutions).partition(|(dispute, _)| is_current(dispute));
+        let is_kept =
+            |dispute: &Dispute| dispute.removal.as_ref().is_some_and(|it| !it.is_evictable);
+        let kept = current.iter().filter(|(dispute, it)| it.drops && is_kept(dispute));
+        self.set_aside.add(&kept.map(|(dispute, _)| (dispute.vnode, &dispute.key[..])).collect());
+        let mut again: BTreeSet<(VnodeId, NodeId)> =
+            void.iter().map(|(dispute, _)| (dispute.vnode, dispute.peer)).collect();
+        let (mut batch, mut is_done, mut taken_back) = (self.executor.batch(), true, 0);
+        self.executor.begin(&mut batch);
+        for (dispute, &Resolution { drops, takes_back }) in current {
+            let outcome = match takes_back {
+                true => receiver.take_back(&mut batch, dispute),
+                false => Some(false),
+            };
+            let is_merged = !drops || receiver.merge_disputed(&mut batch, dispute);
+            taken_back += u64::from(outcome == Some(true));
+            is_done &= outcome.is_some() && is_merged;
+            // What was taken back may include elements that were removed meanwhile.
+            if outcome != Some(false) || !is_merged {
+                again.insert((dispute.vnode, dispute.peer));
+            }
+            if batch.is_full() {
+                is_done &= self.executor.commit_batch_blocking(&mut batch).is_ok();
+                self.executor.begin(&mut batch);
+            }
+        }
+        is_done &= self.executor.commit_batch_blocking(&mut batch).is_ok();
+        for (vnode, peer) in again {
+            let vnodes = vnode.0..vnode.0 + 1;
+            self.pending_sync.update_for(vnodes, |it, out| it.compare_again(vnode, peer, out));
+        }
+        if taken_back > 0 {
+            metrics.silent_losses.add(taken_back);
+            error!(
+                keys = taken_back,
+                "this node had lost values that the other replicas hold; they are restored, but \
+                 its disk or its files are faulty"
+            );
+        }
+        is_done
+    }
+}
