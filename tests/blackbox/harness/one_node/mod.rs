@@ -121,6 +121,7 @@ pub(crate) fn run(
     let mut trial = Trial::new(nodes, setup, &ledger, Rng::with_seed(seed));
     // Such a key is rightly deleted if the disks that are left know only its first deadline.
     ledger.rules().has_ttls = !matches!(row, Row::Several | Row::Version);
+    let mut second_fault = String::new();
     let outcome = thread::scope(|scope| {
         let _stop = StopOnDrop(&is_over);
         for (node, address) in trial.nodes.client_addresses() {
@@ -130,6 +131,7 @@ pub(crate) fn run(
         trial.begin(age)?;
         trial.inject(row, fault)?;
         if let Some((row, fault)) = draw_second_fault(scenario, &mut trial) {
+            second_fault = format!(", then {}", Scenario { row, fault, ..scenario });
             trial.inject(row, fault)?;
         }
         trial.end()
@@ -141,7 +143,8 @@ pub(crate) fn run(
         return Ok(());
     }
     let (victim, kept) = (trial.victim, trial.nodes.keep(Vec::new()));
-    Err(format!("victim n{victim}: {}\nlogs and data: {}", failures.join("\n"), kept.display()))
+    let failures = failures.join("\n");
+    Err(format!("victim n{victim}{second_fault}: {failures}\nlogs and data: {}", kept.display()))
 }
 
 fn draw_second_fault(first: Scenario, trial: &mut Trial<'_>) -> Option<(Row, &'static Fault)> {

@@ -82,9 +82,6 @@ impl<'a> Trial<'a> {
     pub(super) fn inject(&mut self, row: Row, fault: &Fault) -> Result<(), String> {
         self.converge()?;
         self.nodes.log(&format!("fault of n{}: {row:?}, {}", self.victim, fault.name));
-        if !self.rows.is_empty() {
-            println!("second fault: {row:?}, {}", fault.name);
-        }
         self.rows.push(row);
         self.have_been_away.insert(self.victim);
         (fault.inject)(self)?;
