@@ -61,6 +61,10 @@ const RETRY_MS: u64 = 1_000;
 /// The same for a key that has just expired, and waits for the peers' replies.
 const RETRY_MS_MIN: u64 = 50;
 
+/// A proof normally takes a round trip, also on a node that has no room for held keys. So none is
+/// given up until the proof has been this far behind for this long.
+const PROOF_PATIENCE_MS: u64 = 3_000;
+
 /// No held key is given up unless W replicas were heard within this time.
 const QUORUM_AGE_MAX_MS: u64 = 10_000;
 
@@ -89,6 +93,17 @@ struct VnodeSweep {
     is_announced: bool,
     /// Whether it may have held keys.
     is_holding: bool,
+    /// Since when its proof has been behind.
+    lacks_proof_since: Option<UnixMs>,
+}
+
+impl VnodeSweep {
+    /// Records the latest proof. Returns whether it is overdue.
+    fn is_proof_overdue(&mut self, proven: UnixMs, now: UnixMs) -> bool {
+        let is_old = |at: UnixMs| at.0.saturating_add(PROOF_PATIENCE_MS) < now.0;
+        self.lacks_proof_since = is_old(proven).then(|| self.lacks_proof_since.unwrap_or(now));
+        self.lacks_proof_since.is_some_and(is_old)
+    }
 }
 
 /// Sorts the expired keys of one round into those that are deleted now and those that wait.
@@ -212,7 +227,8 @@ impl Executor {
         now: UnixMs,
     ) -> Option<usize> {
         let store = &self.engine.store;
-        if !state.is_holding || store.is_held_by_script(vnode) {
+        if !state.is_holding && state.lacks_proof_since.is_none() || store.is_held_by_script(vnode)
+        {
             return None;
         }
         let size = held_size(store, vnode);
@@ -220,7 +236,10 @@ impl Executor {
         let ExpiryTriage { horizon, can_delete, .. } = self.begin_triage(guard, vnode, now);
         store.write(vnode, now, |locked| HeldExpiries(locked).review(horizon.proven));
         let has_quorum = horizon.quorum.0.saturating_add(QUORUM_AGE_MAX_MS) > now.0;
-        (can_delete && has_quorum && share < 1.0).then_some((size as f64 * share) as usize)
+        // Another replica asks for no proof, so its wait begins when it coordinates.
+        let may_give_up =
+            state.is_proof_overdue(if can_delete { horizon.proven } else { now }, now);
+        (may_give_up && has_quorum && share < 1.0).then_some((size as f64 * share) as usize)
     }
 
     /// Removes the expired keys of `vnode` if this node coordinates it, and the held ones beyond
@@ -234,7 +253,7 @@ impl Executor {
         held_max: Option<usize>,
         pace: &mut SweepPace,
     ) {
-        let VnodeSweep { is_announced: announced, is_holding } = state;
+        let VnodeSweep { is_announced: announced, is_holding, .. } = state;
         let (now, actor) = (batch.now, self.engine.actor());
         let later = UnixMs(now.0 + RETRY_MS);
         let announced_until = || expiries_recalled_until(&self.engine.store, [vnode], now);
@@ -370,5 +389,24 @@ impl Executor {
     fn load_expired(&self, batch: &mut Batch, vnode: VnodeId, keys: &[Vec<u8>]) {
         self.local
             .load_matching(batch, vnode, keys, |locked, key| locked.needs_load_to_expire(key));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proof_is_overdue_only_after_it_was_awaited() {
+        let mut state = VnodeSweep::default();
+        for (proven, now, expected) in [
+            (0, 60_000, false),
+            (0, 62_000, false),
+            (0, 64_000, true),
+            (63_900, 64_100, false),
+            (63_900, 99_000, false),
+        ] {
+            assert_eq!(state.is_proof_overdue(UnixMs(proven), UnixMs(now)), expected, "at {now}");
+        }
     }
 }
