@@ -9,7 +9,9 @@ use super::wording::names;
 
 /// All problems of this module.
 pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
-    let damaged = facts.reports().filter(|(_, report)| !report.damaged_files.is_empty());
+    // What a single node has lost is a problem of its own, until the operator accepts it.
+    let has_peers = facts.members.len() > 1;
+    let damaged = facts.reports().filter(|(_, it)| has_peers && !it.damaged_files.is_empty());
     let damaged =
         damaged.map(|(member, report)| files_damaged(member.node(), &report.damaged_files));
     damaged.chain(facts.foreign.iter().map(|node| foreign_directory(facts, *node))).collect()

@@ -11,8 +11,8 @@
 //!  all have met, and n3 returns with others    stays apart, until an operator merges it
 //! ```
 //!
-//! A directory of an earlier release has no id that its peers know. It is foreign if its
-//! [fork](super::lineage) proves that.
+//! A directory of an earlier release has no id that its peers know. It is foreign if it
+//! has another [fork](super::lineage). Every cluster begins with one.
 //!
 //! Invariants: both ends of a link reach the same verdict from the same claims. An established
 //! directory takes no id of one that is not, because that may be joining another history at the
@@ -78,7 +78,7 @@ impl History {
     }
 
     /// Whether the two have an id in common.
-    pub fn is_shared_with(&self, other: &History) -> bool {
+    fn is_shared_with(&self, other: &History) -> bool {
         !self.ids.is_disjoint(&other.ids)
     }
 
@@ -246,7 +246,7 @@ mod tests {
         let fork = |count: u64, random: u64| count << 48 | random << 16;
         let [n1, ..] = cluster(1).map(|claim| with_fork(claim, fork(2, 7)));
         for (fork, is_foreign) in
-            [(0, false), (fork(1, 8), false), (fork(2, 7) + 1, false), (fork(2, 8), true)]
+            [(0, false), (fork(1, 8), true), (fork(2, 7) + 1, false), (fork(2, 8), true)]
         {
             let n3 = with_fork(directory(Upgraded, 3, 3, 2), fork);
             assert_eq!([n1.is_foreign_to(&n3), n3.is_foreign_to(&n1)], [is_foreign; 2]);

@@ -85,9 +85,9 @@ impl Lineage {
         self.fork >> MINOR_BITS == other.fork >> MINOR_BITS
     }
 
-    /// Whether the two have counted as many forks, but not the same ones.
+    /// Whether each knows a fork, but not the same one.
     pub(crate) fn is_rival_of(&self, other: &Lineage) -> bool {
-        self.fork >> COUNT_SHIFT == other.fork >> COUNT_SHIFT && !self.shares_fork_with(other)
+        self.fork.min(other.fork) >> MINOR_BITS > 0 && !self.shares_fork_with(other)
     }
 
     /// Handles a peer's handshake. `has_data`: the directory has keys, watermarks or keyspaces.

@@ -6,6 +6,7 @@ use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
+use crate::support::poll::until;
 
 use super::group::{
     ALL, await_down, await_field, await_health, await_leader, make_leader, number, options, others,
@@ -227,6 +228,13 @@ fn group_of_empty_nodes_does_not_overrule_a_disk_that_returns() {
         cluster.kill(survivor);
         cluster.restore(survivor, &disk);
         cluster.launch(survivor);
+        until("the disk is merged", Duration::from_secs(60), || {
+            match cluster.tool(others(survivor)[0], &["cluster", "merge", &format!("n{survivor}")])
+            {
+                (status, _) if status.success() => Ok(()),
+                (_, output) => Err(output),
+            }
+        });
         ALL.iter().for_each(|&node| await_field(&cluster, node, "amnesiac", "1"));
         assert_eq!(recover_from(&mut cluster, survivor), Value::bulk("kept"));
     });
