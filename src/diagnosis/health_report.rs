@@ -274,7 +274,8 @@ mod tests {
         };
         let bytes = report.to_bytes();
         assert_eq!(HealthReport::decode(&[&bytes[..], b"later"].concat()), Ok(report));
-        let released = bytes.len() - b"\x06\x01\x03met".len();
+        let later_fields = b"\x06\x01\x03met";
+        let released = bytes.windows(later_fields.len()).position(|it| it == later_fields).unwrap();
         assert_eq!(HealthReport::decode(&bytes[..released]).map(|it| it.unproven_expiries), Ok(0));
         assert!((0..released).all(|end| HealthReport::decode(&bytes[..end]).is_err()));
     }
