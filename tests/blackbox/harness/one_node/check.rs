@@ -24,6 +24,10 @@ pub(super) const USER: &str = "shop";
 /// A key that only another cluster has.
 pub(super) const FOREIGN_KEY: &str = "foreign";
 
+/// The sections and fields of INFO that count a node's losses.
+pub(super) const DAMAGE_FIELDS: [(&str, &str); 2] =
+    [("persistence", "damaged_vnodes"), ("peers", "silent_losses")];
+
 /// The first few of `violations`, if there are any.
 pub(super) fn summary(what: &str, violations: &[String]) -> Option<String> {
     let shown = violations[..violations.len().min(SHOWN_MAX)].join("\n  ");
@@ -137,10 +141,9 @@ pub(super) fn status_names(
 /// The fields of INFO by which these nodes call a replica damaged. Nodes that do not answer have
 /// none.
 pub(super) fn damage_reports(nodes: &Nodes, ids: &BTreeSet<usize>) -> Vec<String> {
-    let fields = [("persistence", "damaged_vnodes"), ("peers", "silent_losses")];
     let report = |id, (section, field)| {
         let value = nodes.info(id, section, field).ok()?;
         (!value.is_empty() && value != "0").then(|| format!("n{id} has {field}:{value}"))
     };
-    ids.iter().flat_map(|&id| fields.map(|field| report(id, field))).flatten().collect()
+    ids.iter().flat_map(|&id| DAMAGE_FIELDS.map(|field| report(id, field))).flatten().collect()
 }

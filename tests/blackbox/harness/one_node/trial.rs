@@ -103,6 +103,11 @@ impl<'a> Trial<'a> {
         self.check_keys(&self.nodes.ids())?;
         self.violations.extend(check::summary("wrong replies", &self.ledger.take_violations()));
         if self.are_disks_intact() {
+            // A field that does not exist would never raise an alarm.
+            for (section, field) in check::DAMAGE_FIELDS {
+                self.nodes.number(self.victim, section, field)?;
+            }
+            self.damage_reports.extend(check::damage_reports(&self.nodes, &self.running));
             let stayed =
                 self.nodes.ids().into_iter().filter(|id| !self.have_been_away.contains(id));
             let with_files =
