@@ -23,7 +23,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: tools
-      image: kvorum:0.3.0
+      image: kvorum:0.4.0
       command: [sleep, infinity]
       workingDir: /backups
       env:

@@ -44,7 +44,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: kvorum:0.3.0
+              image: kvorum:0.4.0
               # Choose: the number of backups to keep.
               args: [backup, /backups, --keep, "7", --host, kvorum]
               env:

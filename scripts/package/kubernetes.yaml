@@ -113,7 +113,7 @@ spec:
       containers:
         - name: kvorum
           # Without a tag it would always be pulled, even if it is loaded into kind or minikube.
-          image: kvorum:0.3.0
+          image: kvorum:0.4.0
           ports:
             - {name: redis, containerPort: 6379}
             - {name: peers, containerPort: 16379}
