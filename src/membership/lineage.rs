@@ -21,9 +21,9 @@
 //! A disk counts as lost until its vnodes are restored. So does that of a
 //! [member that was removed](super::lost_members) in its absence.
 //!
-//! Invariants: a replaced directory confirms no watermark before it is restored, has met all members,
-//! and has sent them its fork. A node sends its fork ahead of any watermark. A link is used only
-//! between nodes with the same number of resets.
+//! Invariants: a replaced directory confirms no watermark before it has met all members, and has
+//! sent them its fork. A node sends its fork ahead of any watermark. A link is used only between
+//! nodes with the same number of resets.
 
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
@@ -35,7 +35,7 @@ const MINOR_BITS: u32 = 16;
 /// Whether a directory continues its member's last one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Continuity {
-    /// It does, or it has been restored and has met all members since it replaced that.
+    /// It does, or its replacement [has ended](Lineage::can_end_replacement).
     #[default]
     Intact,
     /// It is new or a copy.
@@ -119,8 +119,17 @@ impl Lineage {
         self.fork = self.fork.max(fork);
     }
 
-    /// The directory is restored, and all members are linked. `has_spare_copy`: every contract puts
-    /// a write on two disks or more.
+    /// Whether a replacement ends once all members are linked. A single one lasts until the
+    /// directory `is_restored`, because a second loss until then needs a fork.
+    pub fn can_end_replacement(&self, is_restored: bool) -> bool {
+        match self.continuity {
+            Continuity::Intact => false,
+            Continuity::Replaced => is_restored,
+            Continuity::ReplacedWithOthers => true,
+        }
+    }
+
+    /// All members are linked. `has_spare_copy`: every contract puts a write on two disks or more.
     pub fn on_all_linked(&mut self, has_spare_copy: bool, random: u32) {
         match std::mem::take(&mut self.continuity) {
             Continuity::Intact => {}

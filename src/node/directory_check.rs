@@ -320,8 +320,8 @@ impl DirectoryCheck {
         if state.is_complete() {
             self.engine.store.set_actor(self.checked_actor());
         }
-        if !state.lineage().is_intact()
-            && self.cluster.unsettled.read(|pending| pending.recovery().is_complete())
+        let is_restored = self.cluster.unsettled.read(|pending| pending.recovery().is_complete());
+        if state.lineage().can_end_replacement(is_restored)
             && let Err(why) = self.end_replacement()
         {
             debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");

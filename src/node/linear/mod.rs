@@ -314,10 +314,11 @@ impl LinearService {
     pub(super) async fn leave(self: &Arc<Self>) {
         self.is_leaving.store(true, Ordering::Release);
         let mut transfers = TaskSet::default();
-        for driver in self.all() {
+        // While the node loads its log, no group runs that could answer.
+        let running = Vec::from_iter(self.tasks.lock().keys().copied());
+        for group in running {
             let service = self.clone();
-            transfers
-                .spawn(async move { drop(service.transfer(driver.loader.group.spec.id).await) });
+            transfers.spawn(async move { drop(service.transfer(group).await) });
         }
         transfers.wait_for_at_most(0).await;
     }

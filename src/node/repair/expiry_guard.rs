@@ -29,6 +29,7 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::{Instant, sleep};
 use kvorum_runtime::{error, warn};
 use kvorum_storage::store::held_expiry::held_size;
+use kvorum_storage::store::overflow::due_keys::expiries_recalled_until;
 
 use super::handoff::HandoffService;
 use super::pending_sync::PendingSyncDriver;
@@ -42,6 +43,9 @@ const REPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Deletes without a proof are reported until there has been none for this long.
 const REPORT_TIME: Duration = Duration::from_secs(30);
+
+/// If an expired key has stayed on disk for longer, it waits for room in memory.
+const RECALL_DELAY_MS_MAX: u64 = 3_000;
 
 /// Within this part of `maxdisk` from that limit, no expired key waits.
 const DISK_MARGIN_DIVISOR: u64 = 8;
@@ -313,14 +317,19 @@ impl ExpiryGuard {
         let Some(data_size) = data_size.filter(|_| own > 0) else { return 1.0 };
         let coordinated = self.cluster.replica_vnodes().filter(coordinates).count() as f64;
         let share = coordinated / self.cluster.replica_vnodes().count().max(1) as f64;
-        (waiting_allowance(data_size, self.data_limit()) as f64 * share / own as f64).min(1.0)
+        let allowance = waiting_allowance(data_size, self.data_limit(data_size));
+        (allowance as f64 * share / own as f64).min(1.0)
     }
 
-    /// The most data that the node may hold; 0 if it has no room for expired keys.
-    fn data_limit(&self) -> Option<u64> {
+    /// The most data that the node may hold; 0 if it has no room for expired keys. `data_size` is
+    /// that of all data when the wait began.
+    fn data_limit(&self, data_size: u64) -> Option<u64> {
         let (engine, limits) = (&self.executor.engine, self.executor.engine.data_limits());
-        // Keys on disk expire only as the earlier ones leave the memory.
-        let is_full = engine.vnodes().any(|vnode| engine.store.counts(vnode).on_disk > 0)
+        // Keys on disk expire only as the earlier ones leave the memory. They are not counted until
+        // then, so the growth of all data stands in for their size.
+        let recalled_until = expiries_recalled_until(&engine.store, engine.vnodes(), clock::now());
+        let is_full = clock::now().0.saturating_sub(recalled_until.0) > RECALL_DELAY_MS_MAX
+            && engine.store.stored(|_| true) > data_size + waiting_allowance(data_size, None)
             || limits.disk > 0
                 && engine.disk_claim() > limits.disk - limits.disk / DISK_MARGIN_DIVISOR;
         let set = [limits.memory, limits.disk / disk_claim(1, 0)].into_iter().filter(|it| *it > 0);

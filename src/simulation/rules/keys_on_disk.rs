@@ -8,7 +8,9 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{EVENTUAL, QUORUM, WITHIN, await_equal, random_text, run, settle, start, try_run};
+use super::{
+    EVENTUAL, QUORUM, WITHIN, await_equal, random_text, run, run_each, settle, start, try_run,
+};
 
 const LIMIT: &str = "--maxmemory 400kb";
 const KEYS: usize = 8_000;
@@ -158,5 +160,23 @@ fn key_on_an_unreadable_page_gets_an_error_and_is_not_missing() {
         settle();
         cluster.set_reads_failing(1, false);
         assert_eq!(run(cluster, 1, &format!("GET {key}")), Value::bulk("1"));
+    });
+}
+
+#[test]
+fn node_with_keys_on_disk_deletes_no_key_whose_ttl_another_has_extended() {
+    simulate(|| {
+        let cluster = &mut start(3, (3, 1, 1), LIMIT);
+        fill(cluster, "");
+        run_each(cluster, 1, 0..16, "SET kept:# v EX 15");
+        await_equal(cluster);
+        cluster.partition(&[1, 2], &[3]);
+        run_each(cluster, 3, 0..16, "PERSIST kept:#");
+        (0..4).for_each(|_| settle());
+        cluster.heal();
+        await_equal(cluster);
+        for nth in 0..16 {
+            assert_eq!(run(cluster, 1, &format!("GET kept:{nth}")), Value::bulk("v"));
+        }
     });
 }
