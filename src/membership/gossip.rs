@@ -684,7 +684,10 @@ impl Gossip {
             wall,
             leaving: self.is_leaving || self.has_stepped_down,
             clock_skewed: self.clock.is_skewed(),
-            own: self.report,
+            own: GossipReport {
+                is_clock_confirmed: self.time.confirms(self.last_wall.0, self.last_wall.1),
+                ..self.report
+            },
             suspects: suspects.map(suspect).collect(),
             rumours: known.into_iter().map(rumour).collect(),
         }

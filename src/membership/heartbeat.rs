@@ -47,6 +47,7 @@ const NEEDS_EVICTION: u8 = 8;
 const DISK_SLOW: u8 = 16;
 const DISK_STALLED: u8 = 32;
 const BUSY: u8 = 64;
+const CLOCK_CONFIRMED: u8 = 128;
 
 /// A member's report about itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -73,6 +74,8 @@ pub struct GossipReport {
     pub is_disk_stalled: bool,
     /// Whether a long command keeps it from answering the heartbeat's recipient.
     pub is_busy: bool,
+    /// Whether its wall clock shows a time that it has not merely picked in a tie.
+    pub is_clock_confirmed: bool,
 }
 
 /// The version of a heartbeat: the generation orders a member's processes, and the counter the
@@ -140,7 +143,8 @@ impl Message {
                 | flag(self.own.needs_eviction, NEEDS_EVICTION)
                 | flag(self.own.disk_wait_ms > 0, DISK_SLOW)
                 | flag(self.own.is_disk_stalled, DISK_STALLED)
-                | flag(self.own.is_busy, BUSY),
+                | flag(self.own.is_busy, BUSY)
+                | flag(self.own.is_clock_confirmed, CLOCK_CONFIRMED),
         );
         out.put_u64(self.version.generation);
         out.put_u64(self.version.counter);
@@ -182,9 +186,7 @@ impl Message {
         if ![FORMAT, FORMAT_WITH_USAGE, FORMAT_WITH_REGION_LAG].contains(&format) {
             return Err(WireError::Malformed("format of a heartbeat"));
         }
-        let known =
-            ELIGIBLE | LEAVING | CLOCK_SKEWED | NEEDS_EVICTION | DISK_SLOW | DISK_STALLED | BUSY;
-        let flags = flags(cursor.u8()?, known)?;
+        let flags = cursor.u8()?;
         let version = HeartbeatVersion { generation: cursor.u64()?, counter: cursor.u64()? };
         let (wall, epoch) = (UnixMs(cursor.u64()?), cursor.u64()?);
         let mut own = GossipReport {
@@ -192,6 +194,7 @@ impl Message {
             needs_eviction: flags & NEEDS_EVICTION != 0,
             is_disk_stalled: flags & DISK_STALLED != 0,
             is_busy: flags & BUSY != 0,
+            is_clock_confirmed: flags & CLOCK_CONFIRMED != 0,
             disk_wait_ms: 0,
             epoch,
             processor_percent: cursor.u16()?,
@@ -223,12 +226,9 @@ impl Message {
     }
 }
 
-fn flags(flags: u8, known: u8) -> Result<u8, WireError> {
-    if flags & !known == 0 { Ok(flags) } else { Err(WireError::Malformed("flags of a heartbeat")) }
-}
-
 fn flags_of(cursor: &mut Cursor<'_>, known: u8) -> Result<u8, WireError> {
-    flags(cursor.u8()?, known)
+    let flags = cursor.u8()?;
+    if flags & !known == 0 { Ok(flags) } else { Err(WireError::Malformed("flags of a heartbeat")) }
 }
 
 fn list<T>(
@@ -298,6 +298,7 @@ mod tests {
                 disk_wait_ms: wait_ms.unwrap_or(0),
                 is_disk_stalled,
                 is_busy: own.epoch % 2 == 1,
+                is_clock_confirmed: own.epoch % 3 == 1,
                 ..own
             },
         );

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! A single node follows its wall clock. So does a starting member until it hears a peer; it then
-//! takes the time that most clocks have reached.
+//! takes the time that most clocks have reached. If it hears only one peer, a clock that the running
+//! cluster has confirmed wins over its own.
 //!
 //! All times here are offsets from this node's monotonic clock, in milliseconds.
 
@@ -58,6 +59,8 @@ struct PeerClock {
     heard_at: MonotonicMs,
     /// Whether the peer itself knows that the clock is wrong.
     is_skewed: bool,
+    /// Whether the peer knows that it is right.
+    is_confirmed: bool,
 }
 
 impl PeerClock {
@@ -121,8 +124,8 @@ impl MajorityTime {
         let sent = echo.and_then(|echo| self.sent.iter().find(|sent| sent.0 == echo.version));
         let earlier = || self.peers.get(&peer)?.high.filter(|&high| high >= low);
         let high = sent.map(|sent| offset_of(message.wall, sent.1)).or_else(earlier);
-        let is_skewed = message.clock_skewed;
-        self.peers.insert(peer, PeerClock { low, high, heard_at: now, is_skewed });
+        let (is_skewed, is_confirmed) = (message.clock_skewed, message.own.is_clock_confirmed);
+        self.peers.insert(peer, PeerClock { low, high, heard_at: now, is_skewed, is_confirmed });
     }
 
     /// Stops counting the clock of `peer`, which is silent, was removed or has restarted.
@@ -153,6 +156,13 @@ impl MajorityTime {
         }
     }
 
+    /// Whether `wall` agrees with this node's time, and that was not picked in a tie.
+    pub(crate) fn confirms(&self, now: MonotonicMs, wall: UnixMs) -> bool {
+        self.source.is_some()
+            && !self.is_tie
+            && self.correction_ms(now, wall).unsigned_abs() <= AGREEMENT_MS
+    }
+
     /// Re-evaluates the time. Returns its source if that has changed. `is_single`: whether the
     /// cluster has no other member.
     pub(crate) fn update(
@@ -163,14 +173,13 @@ impl MajorityTime {
     ) -> Option<TimeSource> {
         let own = offset_of(wall, now);
         self.disputed_since.take_if(|_| self.peers.is_empty());
+        let can_break_tie = self.peers.len() > 1 || self.peers.values().any(|it| it.is_confirmed);
         let source = match self.source {
             _ if is_single => TimeSource::WallClock,
             Some(TimeSource::WallClock) => TimeSource::Monotonic(own),
             _ if self.peers.is_empty() => return None,
             None => TimeSource::Monotonic(self.pick(own, now)),
-            Some(_) if self.is_tie && self.peers.len() > 1 => {
-                TimeSource::Monotonic(self.pick(own, now))
-            }
+            Some(_) if self.is_tie && can_break_tie => TimeSource::Monotonic(self.pick(own, now)),
             Some(TimeSource::Monotonic(time)) => TimeSource::Monotonic(self.step(time, own, now)),
         };
         (self.source.replace(source) != Some(source)).then_some(source)
@@ -182,11 +191,12 @@ impl MajorityTime {
         let reached = nth_greatest(lows, self.majority());
         let only_peer = self.peers.values().next().filter(|_| self.peers.len() == 1);
         let rival = only_peer.filter(|peer| peer.low.abs_diff(own) > AGREEMENT_MS);
-        self.is_tie = rival.is_some();
+        self.is_tie = rival.is_some_and(|peer| !peer.is_confirmed);
         // The earlier of two clocks expires no key early. But it is the wrong one if it is before
         // writes that have happened.
         let is_possible = |time| time + AGREEMENT_MS as i64 >= offset_of(self.log_end, now);
         match rival {
+            Some(peer) if peer.is_confirmed => peer.low,
             Some(peer) if peer.is_skewed => own,
             Some(peer) if !is_possible(reached) && is_possible(peer.low.max(own)) => {
                 peer.low.max(own)
@@ -253,6 +263,7 @@ mod tests {
         now: u64,
         delay_ms: u64,
         peers_say_skewed: bool,
+        peers_say_confirmed: bool,
     }
 
     fn wall_at(now: u64, error: i64) -> UnixMs {
@@ -274,7 +285,10 @@ mod tests {
                 wall,
                 leaving: false,
                 clock_skewed: self.peers_say_skewed,
-                own: GossipReport::default(),
+                own: GossipReport {
+                    is_clock_confirmed: self.peers_say_confirmed,
+                    ..GossipReport::default()
+                },
                 suspects: Vec::new(),
                 rumours: vec![Rumour { node: ME, version, left: false }],
             };
@@ -361,6 +375,17 @@ mod tests {
             assert_eq!(rig.run(10, own, &[peer]), Some(0));
         }
         assert_eq!(Rig { peers_say_skewed: true, ..Rig::default() }.run(10, 0, &[-HOUR]), Some(0));
+    }
+
+    #[test]
+    fn running_peer_wins_a_tie_also_after_the_start() {
+        let mut rig = Rig::default();
+        assert_eq!(rig.run(10, -HOUR, &[0]), Some(-HOUR));
+        assert!(!rig.time.confirms(MonotonicMs(rig.now), wall_at(rig.now, -HOUR)));
+        rig.peers_say_confirmed = true;
+        assert_eq!(rig.run(1, -HOUR, &[0]), Some(0));
+        let confirms = |error| rig.time.confirms(MonotonicMs(rig.now), wall_at(rig.now, error));
+        assert_eq!([0, -HOUR].map(confirms), [true, false]);
     }
 
     proptest! {

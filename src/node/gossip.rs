@@ -196,6 +196,7 @@ impl Node {
                     |what| peer.is_some_and(|peer| self.replication.supports(peer, what));
                 // An earlier release would take over from this node.
                 message.clock_skewed &= supports(Capability::MajorityTime);
+                message.own.is_clock_confirmed &= supports(Capability::MajorityTime);
                 message.own.needs_eviction &= supports(Capability::PeerEviction);
                 message.own.is_busy = supports(Capability::BusyReports)
                     && peer.is_some_and(|peer| self.is_busy_for(peer, &message.own));

@@ -191,6 +191,25 @@ fn clock_that_is_wrong_at_the_start_dates_no_write() {
     });
 }
 
+/// The clock of n1 stands still while it is off, so its log does not show that it is behind.
+#[test]
+fn node_that_starts_behind_takes_the_time_of_its_only_peer() {
+    simulate(|| {
+        for contract in [EVENTUAL, QUORUM] {
+            let cluster = &mut start_with_session(contract);
+            assert!(cluster.terminate(1).success());
+            thread::sleep(Duration::from_secs(60));
+            cluster.set_clock_offset_s(1, -40);
+            cluster.partition(&[1], &[3]);
+            cluster.launch(1);
+            settle();
+            assert!(time_s(cluster, 1).abs_diff(time_s(cluster, 2)) <= 1);
+            assert_lock_works(cluster, &[2, 1]);
+            assert!(is_named_by_status(cluster, 1));
+        }
+    });
+}
+
 #[test]
 fn node_that_starts_alone_with_a_wrong_clock_promises_nothing() {
     simulate(|| {

@@ -279,6 +279,21 @@ fn keys_that_were_deleted_in_an_absence_are_set_aside_for_a_time() {
 }
 
 #[test]
+fn clock_that_is_ahead_at_a_start_removes_no_set_aside_file() {
+    simulate(|| {
+        let cluster = &mut delete_without_n3("");
+        cluster.heal();
+        await_equal(cluster);
+        assert!(cluster.terminate(3).success());
+        cluster.set_clock_offset_s(3, 30 * 24 * 3_600);
+        cluster.launch(3);
+        (0..2).for_each(|_| settle());
+        assert!(cluster.terminate(3).success());
+        assert_eq!(set_aside_files(cluster, 3).len(), 1);
+    });
+}
+
+#[test]
 fn disk_without_room_for_copies_does_not_stop_repair() {
     simulate(|| {
         let cluster = &mut delete_without_n3("");

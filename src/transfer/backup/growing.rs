@@ -111,7 +111,10 @@ mod tests {
         let (mut backup, mut file) = GrowingBackup::begin("test", 1, "set aside");
         let mut ends = vec![backup];
         for key in [&b"a"[..], b"b", b"c"] {
-            let mut encoder = KeyEncoder::new(|block| Ok(file.extend(backup.append(&block))));
+            let mut encoder = KeyEncoder::new(|block| {
+                file.extend(backup.append(&block));
+                Ok(())
+            });
             let value = PackedBytes { raw_len: 1, lz4: false, bytes: b"v" };
             let dot = Dot::new(Hlc(1), Actor(1));
             let plain = PlainString { dot, n: 1, expire_at: None, value };

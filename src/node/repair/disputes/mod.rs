@@ -78,6 +78,8 @@ impl DisputeResolver {
     pub(crate) async fn run(self: Arc<DisputeResolver>) {
         let resolver = self.clone();
         let _ = spawn_blocking(move || resolver.set_aside.open()).await;
+        // The files are named and removed by the time, and a wall clock alone may be wrong.
+        self.executor.cluster.time.wait_until_confirmed().await;
         loop {
             let (round, last) = self.queue().take_round();
             let resolver = self.clone();

@@ -70,12 +70,14 @@ struct SentPoll {
     ballots: Vec<usize>,
 }
 
+/// Encoded votes by poll and voter; `Some` once they have arrived.
+type AwaitedVotes = BTreeMap<(u64, MemberIndex), Option<Vec<u8>>>;
+
 /// Runs this node's polls, and answers those of its peers.
 pub(crate) struct PollService {
     executor: Arc<Executor>,
     last_id: AtomicU64,
-    /// The votes that are awaited, by poll and voter; `Some` once they have arrived.
-    replies: Mutex<BTreeMap<(u64, MemberIndex), Option<Vec<u8>>>>,
+    replies: Mutex<AwaitedVotes>,
     replied: Notify,
 }
 

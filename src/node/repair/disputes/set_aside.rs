@@ -103,7 +103,7 @@ impl SetAsideFiles {
 
     /// Lists the files, and completes those that the previous process may have been writing.
     pub(super) fn open(&self) {
-        self.sweep();
+        self.publish(self.list());
         for alike in self.files().chunk_by(|one, next| one.is_after_loss == next.is_after_loss) {
             let path = &alike[alike.len() - 1].path;
             if let Err(why) = local_disk().open(path).and_then(|file| complete(&*file)) {
@@ -245,9 +245,8 @@ impl SetAsideFiles {
         Ok(OpenFile { file, created_at, end })
     }
 
-    /// Lists the files, and removes those that are too old or exceed the share.
-    pub(super) fn sweep(&self) {
-        let (disk, dir, now) = (local_disk(), self.dir(), clock::now());
+    fn list(&self) -> Vec<SetAsideFile> {
+        let (disk, dir) = (local_disk(), self.dir());
         let describe = |name: String| {
             let is_after_loss = name.ends_with(AFTER_LOSS_SUFFIX);
             let time = name.strip_suffix(AFTER_LOSS_SUFFIX).or(name.strip_suffix(SUFFIX))?;
@@ -256,7 +255,12 @@ impl SetAsideFiles {
             Some(SetAsideFile { is_after_loss, created_at, path, size })
         };
         let names = disk.list(&dir).unwrap_or_default();
-        let mut files = Vec::from_iter(BTreeSet::from_iter(names.into_iter().filter_map(describe)));
+        Vec::from_iter(BTreeSet::from_iter(names.into_iter().filter_map(describe)))
+    }
+
+    /// Removes the files that are too old or exceed the share. The node's time must be confirmed.
+    pub(super) fn sweep(&self) {
+        let (disk, now, mut files) = (local_disk(), clock::now(), self.list());
         let mut size: u64 = files.iter().map(|file| file.size).sum();
         let share = if files.is_empty() { 0 } else { self.share() };
         files.retain(|file| {
@@ -269,7 +273,11 @@ impl SetAsideFiles {
             }
             !is_removed
         });
-        self.metrics.set_aside_bytes.set(size);
+        self.publish(files);
+    }
+
+    fn publish(&self, files: Vec<SetAsideFile>) {
+        self.metrics.set_aside_bytes.set(files.iter().map(|file| file.size).sum());
         let after_loss = files.iter().filter(|file| file.is_after_loss).count();
         self.metrics.set_aside_files_after_loss.set(after_loss as u64);
         *self.files.lock() = files;
