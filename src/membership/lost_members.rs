@@ -15,16 +15,16 @@ pub struct LostMembers {
 }
 
 impl LostMembers {
-    /// Records the members, and those of them that are `absent`. `is_synced`: no vnode is moving,
-    /// and this node has compared with all its peers.
-    pub fn on_members(
-        &mut self,
-        members: &BTreeSet<NodeId>,
-        absent: BTreeSet<NodeId>,
-        is_synced: bool,
-    ) {
-        self.is_restoring = !self.absent.is_subset(members) || self.is_restoring && !is_synced;
+    /// Records the members, and those of them that are `absent`.
+    pub fn on_members(&mut self, members: &BTreeSet<NodeId>, absent: BTreeSet<NodeId>) {
+        self.is_restoring |= !self.absent.is_subset(members);
         self.absent = absent;
+    }
+
+    /// The lineage has recorded the loss, no vnode is moving, and this node has compared with all
+    /// its peers.
+    pub fn on_restored(&mut self) {
+        self.is_restoring = false;
     }
 
     /// Whether a removed member counts as a lost disk now.
@@ -44,13 +44,14 @@ mod tests {
     #[test]
     fn only_an_absent_member_is_lost_and_only_until_the_others_have_compared() {
         let mut lost = LostMembers::default();
-        lost.on_members(&nodes([1, 2, 3, 4]), nodes([1]), false);
-        lost.on_members(&nodes([1, 2, 3]), nodes([1]), false);
+        lost.on_members(&nodes([1, 2, 3, 4]), nodes([1]));
+        lost.on_members(&nodes([1, 2, 3]), nodes([1]));
         assert!(!lost.is_disk_lost());
-        lost.on_members(&nodes([2, 3]), nodes([]), true);
-        lost.on_members(&nodes([2, 3]), nodes([]), false);
+        lost.on_members(&nodes([2, 3]), nodes([]));
+        lost.on_members(&nodes([2, 3]), nodes([]));
         assert!(lost.is_disk_lost());
-        lost.on_members(&nodes([2, 3]), nodes([]), true);
+        lost.on_restored();
+        lost.on_members(&nodes([2, 3]), nodes([]));
         assert!(!lost.is_disk_lost());
     }
 }

@@ -172,10 +172,20 @@ impl DirectoryCheck {
             self.cluster.peers().filter(|&it| is_current && !self.replication.is_linked(it));
         let absent = absent.map(|peer| routes.node(peer)).collect();
         let members = self.cluster.peers().map(|peer| routes.node(peer)).collect();
-        let is_synced =
-            !routes.is_moving() && self.cluster.unsettled.read(|it| it.is_fully_synced());
-        lost.on_members(&members, absent, is_synced);
+        lost.on_members(&members, absent);
         lost.is_disk_lost()
+    }
+
+    /// Records a removed member's disk in the lineage, for as long as it counts as lost.
+    fn review_removals(&self) -> io::Result<()> {
+        if self.is_removed_disk_lost(None) {
+            self.update_lineage(|own| own.on_member_lost(*own))?;
+            let is_synced = self.cluster.unsettled.read(|it| it.is_fully_synced());
+            if is_synced && !self.cluster.routes.is_moving() {
+                self.lost_members.lock().on_restored();
+            }
+        }
+        Ok(())
     }
 
     /// Whether the directory has anything that a watermark could erase.
@@ -309,9 +319,7 @@ impl DirectoryCheck {
         }
         // Checked first: it must be seen that a removal is what has linked all members.
         let are_all_linked = self.cluster.peers().all(|peer| self.replication.is_linked(peer));
-        if self.is_removed_disk_lost(None)
-            && let Err(why) = self.update_lineage(|own| own.on_member_lost(*own))
-        {
+        if let Err(why) = self.review_removals() {
             return debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");
         }
         if !are_all_linked {

@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 
 use smallvec::SmallVec;
 
-use kvorum_base::time::{Dot, UnixMs};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_causality::context::CausalContext;
 use kvorum_causality::watermark::Watermark;
@@ -54,6 +54,11 @@ impl Witness {
                     || entry.string.siblings().iter().any(|value| value.dot == self.dot)
             }
         }
+    }
+
+    /// The same, but not for metadata without a value: replicas drop that by themselves.
+    pub fn is_held_in(&self, entry: &Entry) -> bool {
+        !entry.has_no_value() && self.is_live_in(entry)
     }
 
     /// Appends its bytes.
@@ -96,6 +101,8 @@ pub struct Omission {
     pub required: CausalContext,
     /// Whether the lacker has writes that the holder has not.
     pub has_new_writes: bool,
+    /// When the oldest omitted value was written.
+    pub oldest: Hlc,
 }
 
 /// One replica's state of a key.
@@ -147,9 +154,9 @@ impl OmissionSearch<'_> {
             true => doubts_context && is_below(dot) && can_judge(dot),
             false => lacker.watermark.covers(dot),
         };
-        let (mut is_any, mut witnesses) = (false, SmallVec::<[Witness; 2]>::new());
+        let (mut oldest, mut witnesses) = (None::<Hlc>, SmallVec::<[Witness; 2]>::new());
         self.for_each_missing(now, &is_claimed, &mut |witness| {
-            is_any = true;
+            oldest = Some(oldest.map_or(witness.dot.hlc, |it| it.min(witness.dot.hlc)));
             if can_judge(witness.dot) && witnesses.first() != Some(&witness) {
                 witnesses.truncate(1);
                 witnesses.push(witness);
@@ -157,7 +164,7 @@ impl OmissionSearch<'_> {
         });
         let is_in_context = witnesses.iter().any(|witness| theirs.contains(witness.dot));
         let required = || if is_in_context { theirs.clone() } else { CausalContext::new() };
-        is_any.then(|| Omission { witnesses, required: required(), has_new_writes })
+        oldest.map(|oldest| Omission { witnesses, required: required(), has_new_writes, oldest })
     }
 
     /// Visits the holder's values at `now` that the lacker lacks, of those that `is_claimed`.
@@ -170,12 +177,17 @@ impl OmissionSearch<'_> {
         let (holder, lacker) = (self.holder.entry, self.lacker.entry);
         let unexpired = holder.is_partly_expired(now).then(|| holder.clone().without_expired(now));
         let holder = unexpired.as_ref().unwrap_or(holder);
-        // Metadata that has lost is dropped without a write.
-        let winning_meta = holder.meta.last().map(|meta| meta.dot);
-        let values = holder.string.siblings().iter().map(|value| value.dot);
-        let witnesses = values.chain(winning_meta).filter(|&dot| is_claimed(dot));
-        let witnesses = witnesses.map(|dot| Witness { dot, element: None });
-        witnesses.filter(|witness| !witness.is_live_in(lacker)).for_each(&mut *visit);
+        let missing = |dot: Dot| {
+            let witness = Witness { dot, element: None };
+            (is_claimed(dot) && !witness.is_live_in(lacker)).then_some(witness)
+        };
+        let mut lacks_value = false;
+        let mut visit_value = |witness| {
+            lacks_value = true;
+            visit(witness);
+        };
+        let values = holder.string.siblings().iter();
+        values.filter_map(|value| missing(value.dot)).for_each(&mut visit_value);
         for ours in &holder.collections {
             let (kind, theirs) = (ours.kind(), lacker.collection(ours.kind()));
             // Copies of a range, so that a paged collection is not loaded whole.
@@ -187,7 +199,7 @@ impl OmissionSearch<'_> {
                             && !has_element(theirs.as_ref(), name, dot)
                             && is_cell_visible(cell, now)
                         {
-                            visit(Witness { dot, element: Some((kind, name.to_vec())) });
+                            visit_value(Witness { dot, element: Some((kind, name.to_vec())) });
                         }
                     });
                 });
@@ -198,6 +210,9 @@ impl OmissionSearch<'_> {
                 None => for_each_part(ours, theirs, &mut compare),
             }
         }
+        // Metadata is dropped without a write if it has lost, or has outlived the values.
+        let winning_meta = holder.meta.last().filter(|_| !lacks_value);
+        winning_meta.and_then(|meta| missing(meta.dot)).into_iter().for_each(visit);
     }
 }
 

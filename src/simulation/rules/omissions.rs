@@ -1,7 +1,11 @@
 //! One replica that has lost records unnoticed deletes nothing on the others, and what repair drops
 //! on a replica's silence is set aside.
 
+use std::time::Duration;
+
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
+use crate::support::admin::{launch_joiner, member_spec};
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
@@ -307,35 +311,82 @@ fn disk_without_room_for_copies_does_not_stop_repair() {
     });
 }
 
-/// n3 has acknowledged writes with n1 alone. It is wiped, and n1 is removed.
+/// n3 has acknowledged writes with n1 alone. It is wiped, and n1 is removed or replaced.
 #[test]
 fn disk_that_returns_after_a_removal_and_a_replacement_is_not_erased() {
     simulate(|| {
-        let cluster = &mut start(3, EVENTUAL, "");
-        run(cluster, 1, "KV.QUORUM W 3 SET hello 1");
-        assert!(cluster.terminate(2).success());
-        run_each(cluster, 1, 0..FILLERS, "SET filler:# 1");
-        [1, 3].into_iter().for_each(|node| cluster.kill(node));
-        let volume = cluster.copy_dir(3);
-        cluster.wipe(3);
-        [2, 3].into_iter().for_each(|node| cluster.launch(node));
-        settle();
-        try_run(cluster, 2, "KV.GIVEUP n1");
-        until("n1 is removed", WITHIN, || {
-            match cluster.tool(2, &["cluster", "commit", "remove", "n1", "--yes"]) {
-                (exit, _) if exit.success() => Ok(()),
-                (_, text) => Err(text),
+        for has_successor in [false, true] {
+            let options = Options::new(3, 3, 1, 2).together().joiners(1);
+            let cluster = &mut Cluster::with(options.args(&format!("--vnodes {VNODES}")));
+            run(cluster, 1, "KV.QUORUM W 3 SET hello 1");
+            settle();
+            assert!(cluster.terminate(2).success());
+            run_each(cluster, 1, 0..FILLERS, "SET filler:# 1");
+            [1, 3].into_iter().for_each(|node| cluster.kill(node));
+            let volume = cluster.copy_dir(3);
+            cluster.wipe(3);
+            [2, 3].into_iter().for_each(|node| cluster.launch(node));
+            settle();
+            try_run(cluster, 2, "KV.GIVEUP n1");
+            let successor = member_spec(cluster, 4);
+            let change: &[&str] =
+                if has_successor { &["replace", "n1", &successor] } else { &["remove", "n1"] };
+            until("the change begins", WITHIN, || {
+                match cluster.tool(2, &[&["cluster", "commit", "--yes"], change].concat()) {
+                    (exit, _) if exit.success() => Ok(()),
+                    (_, text) => Err(text),
+                }
+            });
+            if has_successor {
+                launch_joiner(cluster, 2);
             }
-        });
-        settle();
-        raise_watermarks(cluster, 2);
-        assert!(cluster.terminate(3).success());
-        cluster.put_dir(3, volume);
-        cluster.launch(3);
-        (0..2).for_each(|_| settle());
-        for node in [2, 3] {
-            assert_eq!(replica_size(cluster, node), Value::Integer(FILLERS as i64 + 1));
+            (0..2).for_each(|_| settle());
+            raise_watermarks(cluster, 2);
+            assert!(cluster.terminate(3).success());
+            cluster.put_dir(3, volume);
+            cluster.launch(3);
+            (0..2).for_each(|_| settle());
+            for node in [2, 3] {
+                assert_eq!(replica_size(cluster, node), Value::Integer(FILLERS as i64 + 1));
+            }
         }
+    });
+}
+
+/// n1 and n2 both coordinate, and n3 merges what they write.
+#[test]
+fn concurrent_removals_behind_a_cut_link_look_like_no_damage() {
+    simulate(|| {
+        let pairs = [
+            ("string", "DEL KEY", "PERSIST KEY"),
+            ("hash", "DEL KEY", "EXPIRE KEY 4000"),
+            ("fields", "HDEL KEY a", "HDEL KEY b"),
+            ("set", "SREM KEY a", "SREM KEY b"),
+        ];
+        let cluster = &start(3, EVENTUAL, "");
+        run_each(cluster, 1, 0..100, "SET string:# v EX 3000");
+        run_each(cluster, 1, 0..100, "SADD set:# a b");
+        for name in ["hash", "fields"] {
+            run_each(cluster, 1, 0..100, &format!("HSET {name}:# a 1 b 2"));
+            run_each(cluster, 1, 0..100, &format!("EXPIRE {name}:# 3000"));
+        }
+        settle();
+        cluster.partition(&[1], &[2]);
+        settle();
+        for nth in 0..100 {
+            for (name, first, second) in pairs {
+                run(cluster, 1, &first.replace("KEY", &format!("{name}:{nth}")));
+                run(cluster, 2, &second.replace("KEY", &format!("{name}:{nth}")));
+                thread::sleep(Duration::from_millis(60));
+            }
+        }
+        settle();
+        cluster.heal();
+        await_equal(cluster);
+        settle();
+        assert_eq!(replica_size(cluster, 3), Value::Integer(0));
+        let text = status(cluster, 3);
+        assert!(text.contains("no problems"), "{text}");
     });
 }
 

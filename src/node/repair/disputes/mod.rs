@@ -150,10 +150,12 @@ impl DisputeResolver {
         };
         let (current, void): (Vec<_>, Vec<_>) =
             round.iter().zip(resolutions).partition(|(dispute, _)| is_current(dispute));
-        let is_kept =
-            |dispute: &Dispute| dispute.removal.as_ref().is_some_and(|it| !it.is_evictable);
-        let kept = current.iter().filter(|(dispute, it)| it.drops && is_kept(dispute));
-        self.set_aside.add(&kept.map(|(dispute, _)| (dispute.vnode, &dispute.key[..])).collect());
+        let kept = current.iter().filter_map(|(dispute, resolution)| {
+            let removal = dispute.removal.as_ref()?;
+            let key = (dispute.vnode, &dispute.key[..]);
+            (resolution.drops && !removal.is_evictable).then_some((key, removal.omission.oldest))
+        });
+        self.set_aside.add(&kept.collect());
         let mut again: BTreeSet<(VnodeId, NodeId)> =
             void.iter().map(|(dispute, _)| (dispute.vnode, dispute.peer)).collect();
         let (mut batch, mut is_done, mut taken_back) = (self.executor.batch(), true, 0);

@@ -223,7 +223,7 @@ impl PollService {
             return Vote::Abstains;
         };
         let known = with_watermark(entry.context(), &watermark);
-        match witness.is_live_in(&entry) {
+        match witness.is_held_in(&entry) {
             true if !known.covers(required) => Vote::Abstains,
             true if cluster.unsettled.read(|pending| pending.is_unchecked()) => {
                 Vote::HoldsUnchecked

@@ -10,13 +10,13 @@
 //! Invariants: a key is synced here before it is dropped, unless there is no room. The files take a
 //! bounded share of the disk, so repair never waits for them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use kvorum_base::id::VnodeId;
-use kvorum_base::time::UnixMs;
+use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_metrics::counters::Metrics;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::{error, info, warn};
@@ -112,13 +112,13 @@ impl SetAsideFiles {
         }
     }
 
-    /// Adds these keys, as they are in the store now. Blocks on the disk.
-    pub(super) fn add(&self, keys: &BTreeSet<(VnodeId, &[u8])>) {
+    /// Adds these keys, as they are in the store now. Each comes with the time of the oldest value
+    /// that it is about to lose. Blocks on the disk.
+    pub(super) fn add(&self, keys: &BTreeMap<(VnodeId, &[u8]), Hlc>) {
         if keys.is_empty() || self.keep_ms == 0 || self.engine.log.is_none() {
             return;
         }
-        let (after_loss, others) =
-            keys.iter().partition(|(vnode, key)| self.may_be_lost(*vnode, key));
+        let (after_loss, others) = keys.keys().partition(|key| self.may_be_lost(key.0, keys[*key]));
         for (is_after_loss, keys) in [(true, after_loss), (false, others)] {
             let (keys, mut written): (Vec<_>, u64) = (keys, 0);
             if !keys.is_empty()
@@ -133,16 +133,13 @@ impl SetAsideFiles {
         self.sweep();
     }
 
-    /// Whether a disk was replaced after `key` had been created, and since this node last knew that
+    /// Whether a disk was replaced after a value was `written_at`, and since this node last knew that
     /// all replicas were equal.
-    fn may_be_lost(&self, vnode: VnodeId, key: &[u8]) -> bool {
-        let (state, store) = (&self.engine.node_state, &self.engine.store);
-        let created_at = || store.read(vnode, clock::now(), |keys| keys.outline(key));
-        // The outline of a cold entry is empty.
-        let is_older =
-            |entry: Entry| !entry.is_live() || entry.oldest_version() <= state.forked_at();
+    fn may_be_lost(&self, vnode: VnodeId, written_at: Hlc) -> bool {
+        let (state, common) =
+            (&self.engine.node_state, self.engine.store.watermark(vnode).common());
         !state.lineage().is_intact()
-            || store.watermark(vnode).common() < state.forked_at() && is_older(created_at())
+            || common < state.forked_at() && written_at <= state.forked_at()
     }
 
     /// Appends keys to a file, and syncs it. `written` counts those that it has, also after an error.

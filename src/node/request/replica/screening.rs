@@ -198,7 +198,7 @@ impl OmissionScreen {
         }
         // Without witnesses there is no poll: the increments are set aside, and removed.
         let (witnesses, required) = (Default::default(), CausalContext::new());
-        let omission = Omission { witnesses, required, has_new_writes: true };
+        let omission = Omission { witnesses, required, has_new_writes: true, oldest: Hlc::ZERO };
         let removal =
             Some(DisputedRemoval { omission, may_be_outdated: true, is_evictable: false });
         self.disputes.open(Dispute { removal, ..self.dispute(state, Some(corrected.entry)) }, true);
