@@ -11,6 +11,9 @@
 //!   author watermarks          two, and N−W+1 in each quorum group
 //! ```
 //!
+//! A holder that has every delete which the lacker may have purged keeps the value until the other
+//! replicas can vote.
+//!
 //! Invariants: no replica decides on its own copy alone. A second replica that omits the value
 //! proves the delete, since one fault cannot explain both.
 
@@ -49,7 +52,7 @@ pub enum Verdict {
     Deleted,
     /// The votes allow both a delete and a loss.
     Undecided,
-    /// No delete can have missed a holder, but a second one has not voted yet.
+    /// No delete can have missed a holder, but too few others have voted yet.
     Suspect,
     /// The lacker has lost the value.
     Lost,
@@ -75,13 +78,21 @@ pub struct HolderPoll {
     lacker: NodeId,
     /// Whether the lacker may have purged a delete that not all replicas have.
     may_purge_early: bool,
+    /// Whether the polling holder has all those deletes.
+    is_holder_current: bool,
     votes: Vec<(NodeId, Vote)>,
 }
 
 impl HolderPoll {
     /// Begins a poll. `may_purge_early` holds until the lacker has voted.
     pub fn new(lacker: NodeId, may_purge_early: bool) -> HolderPoll {
-        HolderPoll { lacker, may_purge_early, votes: Vec::new() }
+        HolderPoll { lacker, may_purge_early, is_holder_current: false, votes: Vec::new() }
+    }
+
+    /// States whether the polling holder has every delete that the lacker may have purged.
+    #[must_use]
+    pub fn with_current_holder(self, is_holder_current: bool) -> HolderPoll {
+        HolderPoll { is_holder_current, ..self }
     }
 
     /// Records the vote of a replica.
@@ -111,9 +122,12 @@ impl HolderPoll {
             members.iter().filter(|&&node| holds(node)).count() >= *needed
         };
         let holders = electorate.replicas().filter(|&node| holds(node)).count();
+        let is_awaited = |node| node != self.lacker && !holds(node);
+        let can_wait = self.is_holder_current && electorate.replicas().any(is_awaited);
         match self.may_purge_early {
             _ if self.is_closed() => Verdict::Deleted,
             true if holders >= 2 && electorate.groups.iter().all(is_covered) => Verdict::Lost,
+            true if holders >= 1 && can_wait => Verdict::Suspect,
             false if holders >= 2 => Verdict::Lost,
             false if holders == 1 && electorate.replicas().count() > 2 => Verdict::Suspect,
             _ => Verdict::Undecided,
@@ -149,6 +163,16 @@ mod tests {
         assert_eq!(verdict(3, &[OmitsEarly, Holds, Abstains]), Undecided);
         assert_eq!(verdict(3, &[Abstains, Holds, Abstains]), Undecided);
         assert_eq!(verdict(2, &[Omits, Holds]), Undecided);
+    }
+
+    #[test]
+    fn current_holder_waits_only_while_a_vote_is_missing() {
+        let electorate = Electorate { groups: vec![([1, 2, 3].map(NodeId).into(), 3)] };
+        let mut poll = HolderPoll::new(NodeId(1), true).with_current_holder(true);
+        poll.on_vote(NodeId(2), Holds);
+        assert_eq!(poll.verdict(&electorate), Suspect);
+        poll.on_vote(NodeId(3), Holds);
+        assert_eq!(poll.verdict(&electorate), Undecided);
     }
 
     #[test]

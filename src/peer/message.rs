@@ -11,7 +11,7 @@
 //! needs no allocation on either side. The payloads (records, requests, exchanges, gossip) are
 //! opaque here; the modules that produce them define their meaning.
 
-mod forward;
+pub mod forward;
 mod kind;
 pub mod pop;
 
@@ -21,7 +21,7 @@ use kvorum_base::hash::Digest;
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
-pub use forward::{ForwardMode, ForwardOptions, FwdStatus};
+use forward::{ForwardOptions, FwdStatus};
 
 /// Bytes before the kind: the frame's size.
 pub(crate) const SIZE_PREFIX: usize = 4;

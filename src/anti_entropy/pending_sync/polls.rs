@@ -56,6 +56,11 @@ impl PendingSync {
         self.peers.get(&peer).is_some_and(|state| !state.missed_deletes.contains(&vnode))
     }
 
+    /// Whether the stream of `peer` has brought every delete that it has made in `vnode`.
+    pub fn has_streamed_deletes_of(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        self.has_deletes_of(vnode, peer) && self.peers[&peer].stream == StreamState::CaughtUp
+    }
+
     /// Whether tombstones would wait for exchanges that only a common watermark would start.
     pub fn is_progress_blocked(&self) -> bool {
         let is_dead = |state: &PeerSync| matches!(state.stream, StreamState::DeclaredDead { .. });

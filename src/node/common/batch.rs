@@ -20,7 +20,8 @@ use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_base::wire::replace_prefix;
 use kvorum_coordinator::blocked_queue::WaiterId;
 use kvorum_coordinator::tally::AckTally;
-use kvorum_peer::message::{FwdStatus, Message, PUBLISH_TO_ALL, rep_header};
+use kvorum_peer::message::forward::FwdStatus;
+use kvorum_peer::message::{Message, PUBLISH_TO_ALL, rep_header};
 use kvorum_storage::log::CommitPoint;
 use kvorum_value::record::{combine_in_place, is_dependent};
 

@@ -11,7 +11,7 @@ use kvorum_command::txn::specs::is_wake_up;
 use kvorum_coordinator::blocked_queue::{
     BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaitCondition, WaiterId,
 };
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::lock::Mutex;
 

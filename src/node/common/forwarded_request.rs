@@ -9,7 +9,7 @@ use kvorum_coordinator::blocked_queue::UnblockReason;
 use kvorum_coordinator::member_set::MemberSet;
 use kvorum_coordinator::quorum::Quorum;
 use kvorum_coordinator::read_race::ReadRace;
-use kvorum_peer::message::ForwardOptions;
+use kvorum_peer::message::forward::ForwardOptions;
 
 use super::batch::ReplyTo;
 use super::{OwnedRequest, Request};

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use kvorum_base::time::{MonotonicMs, UnixMs};
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_raft::log::{LogIndex, Term};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;

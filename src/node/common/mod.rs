@@ -43,7 +43,7 @@ use kvorum_command::spec::keyspec::KeyPositions;
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_coordinator::admission::RequestTraits;
 use kvorum_coordinator::quorum::QuorumOverride;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_ring::database::Database;
 use kvorum_storage::store::no_touch::TouchGuard;

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use kvorum_command::args::blocking::is_null_reply;
 use kvorum_command::spec::ReplyMerge;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_runtime::lock::Mutex;
 

@@ -23,7 +23,7 @@ use kvorum_anti_entropy::exchange::ExchangeOutcome;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_command::spec::handler::AdminCommand;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_runtime::lock::Mutex;
 

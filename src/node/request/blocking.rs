@@ -42,7 +42,8 @@ use kvorum_command::stream::read::{
 };
 use kvorum_command::txn::specs::is_wake_up;
 use kvorum_coordinator::blocked_queue::{KeyDemand, UnblockReason, WaitCondition};
-use kvorum_peer::message::{FwdStatus, Message};
+use kvorum_peer::message::Message;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_runtime::time::{Instant, sleep};
 use kvorum_value::stream::id::StreamId;

@@ -28,7 +28,7 @@ use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::unlikely;
 use kvorum_coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
 use kvorum_coordinator::blocked_queue::UnblockReason;
-use kvorum_peer::message::{ForwardMode, FwdStatus};
+use kvorum_peer::message::forward::{ForwardMode, FwdStatus};
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::spawn;

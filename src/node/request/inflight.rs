@@ -23,7 +23,8 @@ use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::tally::{AckTally, TallyOutcome};
 use kvorum_metrics::counters::Metrics;
 use kvorum_peer::frame::MessageBatch;
-use kvorum_peer::message::{FwdStatus, Message};
+use kvorum_peer::message::Message;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_runtime::lock::Mutex;
 
 use super::Executor;

@@ -39,7 +39,7 @@ use crate::request::inflight::error_reply;
 use crate::request::txn::request_kind::is_single_read;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::MonotonicMs;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{TaskSet, spawn, spawn_blocking};

@@ -9,7 +9,7 @@ use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::script_cache::{PeerLookup, PeerReplies};
 use kvorum_base::id::MemberIndex;
 use kvorum_command::txn::specs;
-use kvorum_peer::message::{ForwardMode, ForwardOptions, FwdStatus};
+use kvorum_peer::message::forward::{ForwardMode, ForwardOptions, FwdStatus};
 use kvorum_runtime::task::spawn;
 use kvorum_runtime::time;
 

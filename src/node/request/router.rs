@@ -17,7 +17,7 @@ use crate::engine::Engine;
 use crate::replication::Replication;
 use kvorum_command::spec::ExecKind;
 use kvorum_coordinator::admission::{AdmissionError, RouteDecision};
-use kvorum_peer::message::{ForwardMode, FwdStatus};
+use kvorum_peer::message::forward::{ForwardMode, FwdStatus};
 use kvorum_resp::reply::Reply;
 
 use super::Executor;

@@ -31,7 +31,7 @@ use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_coordinator::replica_set::ReplicaSet;
 use kvorum_linear::txn::slots::SlotSet;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 
 use super::admission::has_eventual_r;

@@ -16,7 +16,7 @@ use crate::common::{ColdKeys, RequestOutcome, VnodeRequest, reply_error};
 use crate::engine::Engine;
 use crate::replication::Replication;
 use kvorum_coordinator::data_limits::PeerQuota;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::Mutex;
 use kvorum_storage::store::eviction::Victim;

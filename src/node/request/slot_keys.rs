@@ -12,7 +12,7 @@ use kvorum_base::id::Slot;
 use kvorum_base::limits::SLOTS;
 use kvorum_base::time::UnixMs;
 use kvorum_command::txn::specs;
-use kvorum_peer::message::ForwardMode;
+use kvorum_peer::message::forward::ForwardMode;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 use kvorum_ring::slot::slot_of;

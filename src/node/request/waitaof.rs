@@ -27,7 +27,7 @@ use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_command::txn::specs;
 use kvorum_coordinator::member_set::MemberSet;
 use kvorum_coordinator::reachability::Reachability;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_ring::contract::majority;
 use kvorum_ring::keyspace_ring::first_vnode;

@@ -32,7 +32,7 @@ use kvorum_config::members::{home, parse_member, region, zone};
 use kvorum_meta::change_plan::{PlanError, TopologyOp};
 use kvorum_meta::message::{MetaRequest, MetaResponse};
 use kvorum_meta::region_change::RegionOp;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_ring::layout::Layout;
 use kvorum_ring::member::{DEFAULT_REGION, Member};

@@ -1,5 +1,6 @@
 //! Tests of the peer messages' encoding, and arbitrary messages for other tests.
 
+use super::forward::ForwardMode;
 use super::*;
 use proptest::prelude::*;
 

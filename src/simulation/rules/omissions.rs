@@ -163,6 +163,24 @@ fn holder_keeps_its_values_until_the_third_replica_can_vote() {
     });
 }
 
+/// The two that run purge their tombstones under author watermarks meanwhile.
+#[test]
+fn holder_that_has_missed_no_delete_waits_for_the_third_replica() {
+    simulate(|| {
+        for (contract, node) in [(EVENTUAL, 1), (QUORUM, 2)] {
+            let cluster = &mut start(3, contract, "");
+            write_values(cluster);
+            raise_watermarks(cluster, 1);
+            assert!(cluster.terminate(3).success());
+            raise_watermarks(cluster, 1);
+            restart_without(cluster, node, "lost");
+            raise_watermarks(cluster, 1);
+            cluster.launch(3);
+            assert_values(cluster, 3);
+        }
+    });
+}
+
 /// n2 is away, so the others purge their tombstones under author watermarks.
 #[test]
 fn loss_is_found_while_a_member_is_away() {

@@ -108,7 +108,8 @@ impl DisputeResolver {
             if let Some(removal) = removal {
                 // Only an exchange's entries come with a watermark.
                 let may_purge_early = peer_watermark.has_authors() || peer_watermark.is_none();
-                add(&removal.omission, HolderPoll::new(*peer, may_purge_early));
+                let poll = HolderPoll::new(*peer, may_purge_early);
+                add(&removal.omission, poll.with_current_holder(removal.is_current));
             }
             if let Some(omission) = rejection {
                 let may_purge_early = engine.store.watermark(*vnode).has_authors();

@@ -9,7 +9,7 @@ use crate::common::script_cache::{PeerLookup, PeerReplies};
 use crate::request::Executor;
 use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_runtime::task::spawn_blocking;
 use kvorum_storage::store::point_in_time::PointInTime;
 

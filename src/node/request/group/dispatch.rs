@@ -17,7 +17,7 @@ use crate::request::{Executor, run_detached};
 use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_coordinator::blocked_queue::{UnblockReason, WaiterId};
 use kvorum_linear::replica::GroupRoute;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::task::yield_now;
 

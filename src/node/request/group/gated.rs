@@ -23,7 +23,7 @@ use kvorum_command::spec::ExecKind;
 use kvorum_command::table::error::write_arity_error;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_linear::held::Outcome;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::txn_table_key;
 use kvorum_storage::store::expire::ExpireOutcome;

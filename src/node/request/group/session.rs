@@ -10,7 +10,8 @@ use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_coordinator::blocked_queue::UnblockReason;
 use kvorum_linear::receipts::{ReceiptAnswer, ReceiptQuery, SessionId, WriteVerdict};
 use kvorum_linear::replica::GroupRoute;
-use kvorum_peer::message::{FwdStatus, Message};
+use kvorum_peer::message::Message;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_peer::outbox::Outbox;
 use kvorum_raft::log::{LogIndex, Term};
 

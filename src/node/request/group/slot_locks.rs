@@ -38,7 +38,7 @@ use kvorum_command::txn::{TxnRequest, TxnStep, specs};
 use kvorum_linear::txn::TxnRule;
 use kvorum_linear::txn::slots::{SlotCounts, SlotSet};
 use kvorum_linear::txn::table::{TxnCounts, TxnTable, is_lock_field};
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_raft::log::Term;
 use kvorum_ring::database::{StoredKey, is_txn_table_key};
 use kvorum_ring::slot::slot_of;

@@ -28,7 +28,8 @@ use kvorum_command::spec::ExecKind;
 use kvorum_coordinator::operation::{self, Effect};
 use kvorum_coordinator::quorum::{EffectiveQuorum, QuorumOverride};
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
-use kvorum_peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
+use kvorum_peer::message::forward::FwdStatus;
+use kvorum_peer::message::{CHECK_DIGEST_READ, CheckResponse, Message};
 use kvorum_resp::reply::Reply;
 
 use super::key_order::{KeyQueueId, QueuePosition};

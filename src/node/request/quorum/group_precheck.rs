@@ -21,7 +21,8 @@ use crate::common::slab::{Slab, SlabKey};
 use crate::request::router::Router;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::time::MonotonicMs;
-use kvorum_peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
+use kvorum_peer::message::forward::FwdStatus;
+use kvorum_peer::message::{CHECK_DIGEST_READ, CheckResponse, Message};
 use kvorum_runtime::lock::MutexGuard;
 
 use super::{OperationSlot, QuorumCoordinator};

@@ -42,7 +42,7 @@ use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::quorum_round::QuorumFailure;
 use kvorum_coordinator::sloppy_quorum::{Fallbacks, QuorumPlan};
 use kvorum_metrics::counters::Metrics;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_runtime::lock::Mutex;
 use kvorum_storage::store::lock_wait::pause_for_locks;

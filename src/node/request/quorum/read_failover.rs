@@ -24,7 +24,8 @@ use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::read_race::ReadRace;
-use kvorum_peer::message::{ForwardMode, ForwardOptions, Message};
+use kvorum_peer::message::Message;
+use kvorum_peer::message::forward::{ForwardMode, ForwardOptions};
 use kvorum_resp::scanner::RequestScanner;
 
 use crate::request::forward::{Forwarder, options_of, protocol_of, with_decoded};

@@ -12,7 +12,7 @@ use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::replica_set::ReplicaSet;
 use kvorum_coordinator::routing_table::WriteRecipient;
 use kvorum_coordinator::sloppy_quorum::{Fallback, QuorumPlan};
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_value::record::{LARGE_RECORD_SIZE, decode_key, decode_txn, is_txn};
 

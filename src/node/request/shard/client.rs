@@ -19,7 +19,7 @@ use kvorum_base::hash::Digest;
 use kvorum_base::id::VnodeId;
 use kvorum_command::txn::{TxnBuilder, specs};
 use kvorum_linear::txn::message::{PartHeader, PartOp, PartReply};
-use kvorum_peer::message::{ForwardOptions, FwdStatus};
+use kvorum_peer::message::forward::{ForwardOptions, FwdStatus};
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_ring::database::txn_table_key;
 use kvorum_runtime::time::{Instant, sleep};

@@ -182,7 +182,7 @@ impl Router {
             layout.into_iter().for_each(|layout| args[layout.keys.end..].fill(b"0"));
             run_keyless(batch, &Request { args: &args, ..*request }, out);
             if !is_null_reply(&out.bytes[mark..]) {
-                return RequestOutcome::Replied(kvorum_peer::message::FwdStatus::NotRun);
+                return RequestOutcome::Replied(kvorum_peer::message::forward::FwdStatus::NotRun);
             }
             out.bytes.truncate(mark);
         }

@@ -23,7 +23,7 @@ use kvorum_command::txn::copy::{EncodedCopies, encode_copies};
 use kvorum_command::txn::{TxnRequest, TxnStep};
 use kvorum_linear::txn::TxnRule;
 use kvorum_linear::txn::message::PartReply;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::{Protocol, Reply};
 
 /// A slot, or at level `linear` the first vnode of a group.

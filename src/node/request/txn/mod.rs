@@ -63,7 +63,7 @@ use kvorum_command::table::lookup_internal;
 use kvorum_command::txn::{self, TxnBuilder, TxnStep};
 use kvorum_coordinator::quorum::Quorum;
 use kvorum_linear::txn::slots::SlotSet;
-use kvorum_peer::message::{ForwardMode, FwdStatus};
+use kvorum_peer::message::forward::{ForwardMode, FwdStatus};
 use kvorum_resp::reply::Reply;
 use kvorum_ring::keyspace_ring::Ring;
 use kvorum_ring::slot::slot_of;

@@ -17,7 +17,7 @@ use crate::common::{DONE, Progress, RequestOutcome};
 use crate::request::Executor;
 use crate::request::local::LocalExecutor;
 use kvorum_command::spec::handler::Pubsub;
-use kvorum_peer::message::FwdStatus;
+use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 
 use super::TxnExecutor;
