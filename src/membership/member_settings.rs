@@ -38,6 +38,16 @@ pub struct MemberSettings {
     pub remove_lost_after_ms: u64,
 }
 
+impl MemberSettings {
+    /// How they count while the member is down. Nobody could undo its CONFIG SET then, so each limit
+    /// is only one vote.
+    #[must_use]
+    pub fn in_absence(self) -> MemberSettings {
+        let vote = |limit| SizeLimit { is_set_at_runtime: false, ..limit };
+        MemberSettings { maxmemory: vote(self.maxmemory), maxdisk: vote(self.maxdisk), ..self }
+    }
+}
+
 /// The policy that CONFIG SET has given the cluster, as a last-writer-wins register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PolicyOverride {

@@ -13,6 +13,7 @@ use kvorum_base::eviction_policy::EvictionPolicy;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::size::format_bytes;
 use kvorum_coordinator::data_limits::DataLimits;
+use kvorum_coordinator::reachability::Reachability;
 use kvorum_diagnosis::facts::SettingDifference;
 use kvorum_membership::member_settings::{
     LimitVote, MemberSettings, PolicyOverride, SettingsMessage, SizeLimit, lenient_median,
@@ -159,8 +160,12 @@ impl AgreedSettings {
         let can_decide = !peers.is_empty()
             || self.cluster.peers().next().is_none()
             || self.cluster.vnodes().all(is_alone);
-        let of_peers =
-            peers.iter().map(|(&node, its)| its.unwrap_or_else(|| self.assume(node, own)));
+        let is_down = |peer| routes.reachability(peer) == Reachability::Down;
+        let of_peers = peers.iter().map(|(&node, its)| match its {
+            Some(its) if routes.index(node).is_some_and(is_down) => its.in_absence(),
+            Some(its) => *its,
+            None => self.assume(node, own),
+        });
         Electorate {
             nodes: [self.cluster.id()].into_iter().chain(peers.keys().copied()).collect(),
             settings: [own].into_iter().chain(of_peers).collect(),

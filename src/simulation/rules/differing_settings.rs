@@ -148,6 +148,19 @@ fn config_set_applies_to_all_nodes_until_their_settings_change() {
 }
 
 #[test]
+fn limit_from_config_set_ends_when_its_node_stops() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--maxmemory 64mb --maxmemory-policy allkeys-lru");
+        run(cluster, 3, "CONFIG SET maxmemory 2mb");
+        settle();
+        assert!(cluster.terminate(3).success());
+        settle();
+        write_pages(cluster, 1);
+        assert!(has_all_pages(cluster, 1));
+    });
+}
+
+#[test]
 fn metadata_leader_alone_with_remove_lost_after_removes_no_member() {
     simulate(|| {
         let cluster = &mut start(4, QUORUM, "");
