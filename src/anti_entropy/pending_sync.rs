@@ -252,6 +252,8 @@ pub struct PendingSync {
     peers: BTreeMap<NodeId, PeerSync>,
     joining: BTreeMap<VnodeId, JoiningVnode>,
     non_serving: BTreeSet<VnodeId>,
+    /// Vnodes that have been compared with no peer since the [start](polls).
+    uncompared: BTreeSet<VnodeId>,
     /// Vnodes that this node does not serve, and whose copy may contain undelivered hints.
     absorbed_hints: BTreeSet<VnodeId>,
     moving: BTreeMap<VnodeId, u64>,
@@ -300,6 +302,7 @@ impl PendingSync {
                 .collect(),
             joining: BTreeMap::new(),
             non_serving: BTreeSet::new(),
+            uncompared: BTreeSet::new(),
             absorbed_hints: BTreeSet::new(),
             moving: BTreeMap::new(),
             seq: SyncSeq::default(),
@@ -340,23 +343,13 @@ impl PendingSync {
         (self.is_returning, self.has_met_no_peer) =
             (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
         if startup.is_restart {
+            self.schedule_within_region();
             self.schedule_start_comparison();
         }
         if startup.is_unchecked {
             self.schedule_check();
         }
         self.check_eligibility(out);
-    }
-
-    /// A crash looks like a snapshot of the running node, which lacks writes that the streams will
-    /// not repeat. A watermark that rose before all replicas are compared would erase those.
-    fn schedule_check(&mut self) {
-        self.is_unchecked = true;
-        for (&vnode, others) in &self.other_replicas {
-            for &peer in others {
-                schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
-            }
-        }
     }
 
     /// The initial handshakes have completed or timed out. Peers that did not connect are declared
@@ -775,6 +768,7 @@ impl PendingSync {
         if self.wal_unwritable {
             return;
         }
+        self.uncompared.remove(&vnode);
         if let Some(state) = self.peers.get_mut(&peer) {
             for vnodes in [&mut state.pending, &mut state.unsettling] {
                 if vnodes.get(&vnode).is_some_and(|since| *since <= started_at) {
@@ -893,7 +887,10 @@ impl PendingSync {
     fn waits_for(&self, vnode: VnodeId, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|state| match state.stream {
             StreamState::Disconnected | StreamState::CatchingUp => true,
-            StreamState::CaughtUp => state.unsettling.contains_key(&vnode),
+            StreamState::CaughtUp => {
+                state.unsettling.contains_key(&vnode)
+                    || self.uncompared.contains(&vnode) && state.pending.contains_key(&vnode)
+            }
             StreamState::DeclaredDead { .. } => false,
         })
     }

@@ -46,7 +46,7 @@ impl Witness {
     }
 
     /// Whether `entry` has the value.
-    pub fn is_live_in(&self, entry: &Entry) -> bool {
+    fn is_live_in(&self, entry: &Entry) -> bool {
         match &self.element {
             Some((kind, name)) => has_element(entry.collection(*kind), name, self.dot),
             None => {

@@ -13,7 +13,7 @@ use kvorum_storage::log::disk::local_disk;
 
 use super::{
     EVENTUAL, FILLERS, QUORUM, VNODES, WITHIN, assert_never_wrong, await_equal, fill_vnodes,
-    replica_size, run, run_each, settle, start, try_run,
+    random_text, replica_size, run, run_each, settle, start, try_run,
 };
 
 const SEGMENT_HEADER_SIZE: usize = 40;
@@ -146,6 +146,21 @@ fn coordinator_that_has_lost_records_serves_only_when_it_has_them() {
         cluster.throttle(1, 20_000);
         restart_without(cluster, 1, "lost");
         assert_never_wrong(cluster, 1, "SCARD large", &Value::Integer(1_203));
+    });
+}
+
+#[test]
+fn lagging_replica_keeps_no_restarted_node_out() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        raise_watermarks(cluster, 1);
+        cluster.throttle(3, 20_000);
+        run_each(cluster, 1, 0..200, &format!("SET page:# {}", random_text(10_000)));
+        assert!(cluster.terminate(1).success());
+        cluster.launch(1);
+        settle();
+        assert_eq!(try_run(cluster, 1, "KV.READY").text(), "READY");
+        assert_eq!(try_run(cluster, 2, "SET key 1"), Value::ok());
     });
 }
 
