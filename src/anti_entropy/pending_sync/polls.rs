@@ -66,13 +66,8 @@ impl PendingSync {
 
     /// Whether this node has the deletes that the stream of `peer` has left out. If not, a third
     /// replica may send it a deleted value, so it must not count toward a purge.
-    pub(super) fn has_deletes_of(&self, vnode: VnodeId, peer: NodeId) -> bool {
+    pub fn has_deletes_of(&self, vnode: VnodeId, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|state| !state.missed_deletes.contains(&vnode))
-    }
-
-    /// Whether the stream of `peer` has brought every delete that it has made in `vnode`.
-    pub fn has_streamed_deletes_of(&self, vnode: VnodeId, peer: NodeId) -> bool {
-        self.has_deletes_of(vnode, peer) && self.peers[&peer].stream == StreamState::CaughtUp
     }
 
     /// Whether tombstones would wait for exchanges that only a common watermark would start.

@@ -159,7 +159,7 @@ fn lagging_replica_keeps_no_restarted_node_out() {
         assert!(cluster.terminate(1).success());
         cluster.launch(1);
         settle();
-        assert_eq!(try_run(cluster, 1, "KV.READY").text(), "READY");
+        assert_eq!(try_run(cluster, 1, "KV.READY").text().trim(), "+READY");
         assert_eq!(try_run(cluster, 2, "SET key 1"), Value::ok());
     });
 }

@@ -182,7 +182,7 @@ impl OmissionScreen {
     }
 
     /// Whether this node, at the watermark `own`, has each delete below the author watermarks of
-    /// `sender`. Those of two linked nodes rise in turn, so their streams count too.
+    /// `sender`. Those of two linked nodes rise in turn, so what the streams bring counts too.
     fn has_deletes_purged_by(
         &self,
         sender: StateSender<'_>,
@@ -190,7 +190,7 @@ impl OmissionScreen {
         own: &Watermark,
     ) -> bool {
         let peer = self.cluster.routes.node(sender.peer);
-        let has_stream = self.cluster.unsettled.read(|it| it.has_streamed_deletes_of(vnode, peer));
+        let has_stream = self.cluster.unsettled.read(|it| it.has_deletes_of(vnode, peer));
         let has_writes = |upto: &Dot| {
             own.covers(*upto)
                 || upto.actor == self.engine.actor()
