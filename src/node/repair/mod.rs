@@ -101,7 +101,8 @@ impl RepairService {
         let pending_sync = Arc::new(PendingSyncDriver::new(executor, &mailboxes));
         let gc = Arc::new(GcService::new(executor, &pending_sync));
         let barriers = Arc::new(StreamBarriers::new(executor));
-        let disputes = Arc::new(DisputeResolver::new(executor, &pending_sync, &mailboxes, options));
+        let disputes =
+            Arc::new(DisputeResolver::new(executor, &pending_sync, &gc, &mailboxes, options));
         let exchanges =
             ExchangeService::new(executor, &pending_sync, &gc, &barriers, mailboxes, options);
         let hints = Arc::new(HandoffService::new(executor, options.hints_max));

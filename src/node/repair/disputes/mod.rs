@@ -20,11 +20,12 @@ use std::time::Duration;
 use kvorum_anti_entropy::holder_poll::{HolderPoll, Verdict};
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_runtime::task::spawn_blocking;
-use kvorum_runtime::time::timeout;
+use kvorum_runtime::time::{sleep, timeout};
 use kvorum_runtime::{error, warn};
 use kvorum_value::omission::Omission;
 
 use super::exchange_mailbox::ExchangeMailboxes;
+use super::gc_watermark::GcService;
 use super::pending_sync::PendingSyncDriver;
 use crate::common::options::Options;
 use crate::request::Executor;
@@ -35,6 +36,9 @@ use set_aside::SetAsideFiles;
 
 /// While there are set-aside files, they are listed this often: an operator may remove them.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval between checks whether the initial handshakes are over.
+const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What to do about one dispute.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +53,7 @@ struct Resolution {
 pub(crate) struct DisputeResolver {
     executor: Arc<Executor>,
     pending_sync: Arc<PendingSyncDriver>,
+    gc: Arc<GcService>,
     mailboxes: ExchangeMailboxes,
     pub(crate) polls: Arc<PollService>,
     /// The keys that it has dropped.
@@ -59,12 +64,14 @@ impl DisputeResolver {
     pub(super) fn new(
         executor: &Arc<Executor>,
         pending_sync: &Arc<PendingSyncDriver>,
+        gc: &Arc<GcService>,
         mailboxes: &ExchangeMailboxes,
         options: &Options,
     ) -> DisputeResolver {
         DisputeResolver {
             executor: executor.clone(),
             pending_sync: pending_sync.clone(),
+            gc: gc.clone(),
             mailboxes: mailboxes.clone(),
             polls: Arc::new(PollService::new(executor)),
             set_aside: SetAsideFiles::new(&executor.engine, &executor.metrics, options),
@@ -99,6 +106,10 @@ impl DisputeResolver {
     /// Polls the replicas about all witnesses of a round.
     async fn decide(&self, round: &[Dispute]) -> Vec<Resolution> {
         let Executor { cluster, engine, .. } = &*self.executor;
+        // A starting node would otherwise decide without the replicas that it is about to link with.
+        while !cluster.unsettled.read(|pending| pending.are_handshakes_done()) {
+            sleep(HANDSHAKE_POLL_INTERVAL).await;
+        }
         let mut ballots = Vec::new();
         for Dispute { peer, vnode, key, peer_watermark, removal, rejection, .. } in round {
             let mut add = |omission: &Omission, poll: HolderPoll| {
@@ -108,8 +119,14 @@ impl DisputeResolver {
             if let Some(removal) = removal {
                 // Only an exchange's entries come with a watermark.
                 let may_purge_early = peer_watermark.has_authors() || peer_watermark.is_none();
+                // The store's watermark lags behind what this node has confirmed to the authors.
+                let has_confirmed = peer_watermark.has_authors()
+                    && self.gc.progress.lock().watermark(*vnode).covers_authors_of(peer_watermark);
                 let poll = HolderPoll::new(*peer, may_purge_early);
-                add(&removal.omission, poll.with_current_holder(removal.is_current));
+                add(
+                    &removal.omission,
+                    poll.with_current_holder(removal.is_current || has_confirmed),
+                );
             }
             if let Some(omission) = rejection {
                 let may_purge_early = engine.store.watermark(*vnode).has_authors();
