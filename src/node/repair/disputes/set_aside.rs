@@ -124,13 +124,22 @@ impl SetAsideFiles {
             if !keys.is_empty()
                 && let Err(why) = self.write(is_after_loss, &keys, &mut written)
             {
-                let keys = keys.len() as u64 - written;
+                // An earlier dispute, with another peer, may have dropped a key already.
+                let stored = keys.iter().filter(|(vnode, key)| self.may_have_value(*vnode, key));
+                let keys = (stored.count() as u64).saturating_sub(written);
                 self.metrics.set_aside_failures.add(keys);
                 error!(keys, %why, "cannot set aside keys that the peers lack; dropping them anyway");
             }
             self.metrics.set_aside_keys.add(written);
         }
         self.sweep();
+    }
+
+    /// Whether `key` is live, or on disk.
+    fn may_have_value(&self, vnode: VnodeId, key: &[u8]) -> bool {
+        self.engine.store.read(vnode, clock::now(), |keys| {
+            keys.outline(key).is_live() || !keys.missing().is_empty()
+        })
     }
 
     /// Whether a disk was replaced after a value was `written_at`, and since this node last knew that
