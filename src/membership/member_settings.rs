@@ -198,6 +198,19 @@ impl LimitVote {
         decisions.map(|vote| vote.at_least_scaled_to(self.vnodes)).fold(self.median(all), lower)
     }
 
+    /// The same for `maxdisk`. Without that limit, a cache evicts at `maxmemory`, which leaves as
+    /// much room as a limit of `in_memory`. So 0 wins a tie only against a limit below that.
+    pub fn disk_in_force(self, all: &[LimitVote], in_memory: u64) -> u64 {
+        let storing = all.iter().copied().filter(|vote| vote.vnodes > 0);
+        let (with, without): (Vec<_>, Vec<_>) = storing.partition(|vote| vote.limit.bytes > 0);
+        match self.in_force(all) {
+            0 if with.len() >= without.len() && self.in_force(&with) > or_infinite(in_memory) => {
+                self.in_force(&with)
+            }
+            limit => limit,
+        }
+    }
+
     /// Whether this member has less room than the median, or is alone in having no limit.
     pub fn differs_from(self, all: &[LimitVote]) -> bool {
         let (own, median) = (self.limit.bytes, self.median(all));
@@ -246,6 +259,19 @@ mod tests {
         ] {
             assert_eq!(in_force(&votes(all)), vec![expected; all.len()], "{all:?}");
             assert_eq!(differing(&votes(all)), odd, "{all:?}");
+        }
+    }
+
+    #[test]
+    fn missing_maxdisk_wins_a_tie_only_if_it_leaves_more_room() {
+        for (all, in_memory, expected) in [
+            (&[(0, 9), (800, 9)][..], 30, 800),
+            (&[(0, 9), (8, 9)], 30, 0),
+            (&[(0, 9), (800, 9)], 0, 0),
+            (&[(0, 9), (800, 9), (0, 9)], 30, 0),
+        ] {
+            let all = votes(all);
+            assert!(all.iter().all(|it| it.disk_in_force(&all, in_memory) == expected), "{all:?}");
         }
     }
 

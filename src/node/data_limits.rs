@@ -123,7 +123,10 @@ impl DataLimiter {
         let total = |part: fn(&StoreSize) -> usize| sizes.iter().map(part).sum::<usize>() as u64;
         let (memory, log) = (total(|size| size.memory), total(|size| size.log));
         let paged = stores.iter().map(|store| store.page_stats().0).sum();
-        let (memory_max, log_max) = limits.eviction_thresholds(paged, self.head_start(&topology));
+        // A store moves keys to disk only at its own limit, and must not evict them instead.
+        let room = if spills { higher_limit(own.memory, limits.memory) } else { limits.memory };
+        let (memory_max, log_max) = DataLimits { memory: room, ..limits }
+            .eviction_thresholds(paged, self.head_start(&topology));
         let is_stalled = limits.memory > 0
             && total(|size| size.tombstones) > limits.memory / TOMBSTONES_DIVISOR
             && !self.gc.can_purge_without_all_members()

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use kvorum_base::eviction_policy::EvictionPolicy;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::size::format_bytes;
-use kvorum_coordinator::data_limits::DataLimits;
+use kvorum_coordinator::data_limits::{DataLimits, disk_claim};
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_diagnosis::facts::SettingDifference;
 use kvorum_membership::member_settings::{
@@ -217,11 +217,10 @@ impl AgreedSettings {
             self.update(|known| known.message.policy_override.merge(latest));
         }
         let policy = latest.policy.unwrap_or(majority);
-        let limits: [LimitOf; 2] = [|it| it.maxmemory, |it| it.maxdisk];
-        let [memory, disk] = limits.map(|limit_of| {
-            let votes = self.votes(&electorate, limit_of);
-            votes[0].in_force(&votes)
-        });
+        let votes = self.votes(&electorate, |it| it.maxmemory);
+        let memory = votes[0].in_force(&votes);
+        let votes = self.votes(&electorate, |it| it.maxdisk);
+        let disk = votes[0].disk_in_force(&votes, disk_claim(memory.min(u64::MAX / 4), 0));
         SettingsInForce {
             limits: DataLimits { memory, disk },
             policy,

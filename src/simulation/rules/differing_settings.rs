@@ -8,7 +8,7 @@ use crate::support::filler::noise;
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{EVENTUAL, QUORUM, VNODES, WITHIN, run, settle, start};
+use super::{EVENTUAL, QUORUM, VNODES, WITHIN, run, run_each, settle, start};
 
 const CACHE: &str = "--maxmemory 2mb --maxmemory-policy allkeys-lru";
 
@@ -60,6 +60,30 @@ fn policy_or_limit_of_one_node_evicts_nothing() {
             assert!(has_all_pages(cluster, 2), "n{node} with {own}");
             await_problem(cluster, 2, &format!("n{node} has {difference}"));
         }
+    });
+}
+
+/// n1 knows the settings of only one other member.
+#[test]
+fn missing_maxdisk_evicts_nothing_in_a_tie() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, &format!("{CACHE} --maxdisk 1gb"));
+        write_pages(cluster, 1);
+        cluster.kill(3);
+        restart_with(cluster, 1, CACHE);
+        assert!(has_all_pages(cluster, 2));
+    });
+}
+
+/// The keys alone exceed the others' memory, so these keep some on disk.
+#[test]
+fn missing_maxmemory_evicts_nothing_from_a_cache_on_disk() {
+    simulate(|| {
+        let on_disk = "--maxdisk 1gb --maxmemory-policy allkeys-lru";
+        let cluster = &mut start(3, QUORUM, &format!("--maxmemory 1mb {on_disk}"));
+        run_each(cluster, 1, 0..6_000, &format!("SET {}:# 1", "long-name".repeat(20)));
+        restart_with(cluster, 1, on_disk);
+        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000));
     });
 }
 

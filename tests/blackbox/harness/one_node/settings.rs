@@ -11,12 +11,16 @@ use super::trial::{GC_ROUND_S, Trial};
 pub(super) const FAULTS: &[Fault] = &[
     Fault::new("policy", policy).given(Precondition::Limits("--maxmemory 1mb")),
     Fault::new("limit", limit).given(Precondition::Limits(CACHE)),
+    Fault::new("no-limit", no_limit).given(Precondition::Limits(CACHE_ON_DISK)),
     Fault::new("cluster", cluster),
     Fault::new("local", local),
 ];
 
 /// Limits that the clients do not reach.
 const CACHE: &str = "--maxmemory 100mb --maxdisk 900mb --maxmemory-policy allkeys-lru";
+
+/// The same, but the data exceeds the memory.
+const CACHE_ON_DISK: &str = "--maxmemory 1mb --maxdisk 900mb --maxmemory-policy allkeys-lru";
 
 /// Settings that must be the same on all nodes.
 const CLUSTER_SETTINGS: [&str; 7] =
@@ -89,6 +93,17 @@ fn limit(trial: &mut Trial<'_>) -> Result<(), String> {
     serve_and_correct(trial, setting)
 }
 
+/// The victim lacks a limit, and at first hears of only some of the others' settings.
+fn no_limit(trial: &mut Trial<'_>) -> Result<(), String> {
+    trial.write_large_values(3 << 19);
+    let (setting, late) = (trial.pick(&["maxmemory", "maxdisk"]), trial.witness());
+    trial.stop(late, Signal::TERM)?;
+    restart_with(trial, &format!("--{setting} 0"))?;
+    trial.serve(GC_ROUND_S);
+    trial.start(late)?;
+    serve_and_correct(trial, setting)
+}
+
 fn cluster(trial: &mut Trial<'_>) -> Result<(), String> {
     let level = if trial.setup.level == "eventual" { "quorum" } else { "eventual" };
     let flags = match trial.rng.u8(..4) {
@@ -100,7 +115,10 @@ fn cluster(trial: &mut Trial<'_>) -> Result<(), String> {
     trial.set_victim_client(ClientMode::Unjudged);
     restart_with(trial, &flags)?;
     trial.serve(2 * GC_ROUND_S);
-    trial.check_without_victim()?;
+    // The stored topology overrides some flags, and the number of members limits N.
+    if trial.nodes.check_membership().is_err() {
+        trial.check_without_victim()?;
+    }
     trial.stop_victim()?;
     trial.set_victim_client(ClientMode::Judged);
     restart_with(trial, "")?;
