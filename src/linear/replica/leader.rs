@@ -152,7 +152,7 @@ impl<T> Replica<T> {
     fn step_clock(&mut self, now: MonotonicMs) {
         // An election takes two timeouts at most, so a new leader has the clocks of its voters.
         let since = MonotonicMs(now.0.saturating_sub(2 * self.options.timing.election_timeout_ms));
-        self.clock.step(self.options.me, self.raft.members(), since, self.options.rules);
+        self.clock.step(self.options.me, self.raft.members(), since..now, self.options.rules);
     }
 
     // ---- replies ----
