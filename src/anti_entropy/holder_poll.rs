@@ -72,27 +72,31 @@ impl Electorate {
     }
 }
 
+/// Which of the deletes that the lacker may have purged the polling holder is sure to have.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum KnownDeletes {
+    /// It may have missed any of them.
+    None,
+    /// Those below the lacker's common watermark.
+    Common,
+    /// Also those below its author watermarks.
+    All,
+}
+
 /// The votes on one value.
 #[derive(Clone, Debug)]
 pub struct HolderPoll {
     lacker: NodeId,
     /// Whether the lacker may have purged a delete that not all replicas have.
     may_purge_early: bool,
-    /// Whether the polling holder has all those deletes.
-    is_holder_current: bool,
+    known_deletes: KnownDeletes,
     votes: Vec<(NodeId, Vote)>,
 }
 
 impl HolderPoll {
     /// Begins a poll. `may_purge_early` holds until the lacker has voted.
-    pub fn new(lacker: NodeId, may_purge_early: bool) -> HolderPoll {
-        HolderPoll { lacker, may_purge_early, is_holder_current: false, votes: Vec::new() }
-    }
-
-    /// States whether the polling holder has every delete that the lacker may have purged.
-    #[must_use]
-    pub fn with_current_holder(self, is_holder_current: bool) -> HolderPoll {
-        HolderPoll { is_holder_current, ..self }
+    pub fn new(lacker: NodeId, may_purge_early: bool, known_deletes: KnownDeletes) -> HolderPoll {
+        HolderPoll { lacker, may_purge_early, known_deletes, votes: Vec::new() }
     }
 
     /// Records the vote of a replica.
@@ -123,13 +127,14 @@ impl HolderPoll {
         };
         let holders = electorate.replicas().filter(|&node| holds(node)).count();
         let is_awaited = |node| node != self.lacker && !holds(node);
-        let can_wait = self.is_holder_current && electorate.replicas().any(is_awaited);
-        match self.may_purge_early {
+        let purged = if self.may_purge_early { KnownDeletes::All } else { KnownDeletes::Common };
+        let can_wait = self.known_deletes >= purged && electorate.replicas().any(is_awaited);
+        match holders {
             _ if self.is_closed() => Verdict::Deleted,
-            true if holders >= 2 && electorate.groups.iter().all(is_covered) => Verdict::Lost,
-            true if holders >= 1 && can_wait => Verdict::Suspect,
-            false if holders >= 2 => Verdict::Lost,
-            false if holders == 1 && electorate.replicas().count() > 2 => Verdict::Suspect,
+            2.. if !self.may_purge_early || electorate.groups.iter().all(is_covered) => {
+                Verdict::Lost
+            }
+            1.. if can_wait => Verdict::Suspect,
             _ => Verdict::Undecided,
         }
     }
@@ -145,7 +150,7 @@ mod tests {
     fn verdict(group_size: usize, votes: &[Vote]) -> Verdict {
         let nodes = Vec::from_iter((1..=votes.len() as u16).map(NodeId));
         let groups = nodes.chunks(group_size).map(|members| (members.to_vec(), 2)).collect();
-        let mut poll = HolderPoll::new(NodeId(1), true);
+        let mut poll = HolderPoll::new(NodeId(1), true, KnownDeletes::Common);
         nodes.iter().zip(votes).for_each(|(&node, &vote)| poll.on_vote(node, vote));
         poll.verdict(&Electorate { groups })
     }
@@ -168,10 +173,18 @@ mod tests {
     #[test]
     fn current_holder_waits_only_while_a_vote_is_missing() {
         let electorate = Electorate { groups: vec![([1, 2, 3].map(NodeId).into(), 3)] };
-        let mut poll = HolderPoll::new(NodeId(1), true).with_current_holder(true);
+        let mut poll = HolderPoll::new(NodeId(1), true, KnownDeletes::All);
         poll.on_vote(NodeId(2), Holds);
         assert_eq!(poll.verdict(&electorate), Suspect);
         poll.on_vote(NodeId(3), Holds);
+        assert_eq!(poll.verdict(&electorate), Undecided);
+    }
+
+    #[test]
+    fn holder_that_may_have_missed_a_delete_does_not_wait() {
+        let electorate = Electorate { groups: vec![([1, 2, 3].map(NodeId).into(), 2)] };
+        let mut poll = HolderPoll::new(NodeId(1), false, KnownDeletes::None);
+        poll.on_vote(NodeId(2), HoldsUnchecked);
         assert_eq!(poll.verdict(&electorate), Undecided);
     }
 

@@ -41,6 +41,7 @@ pub mod partial_repair;
 mod polls;
 mod regions;
 mod remote_repair;
+mod start;
 mod topology;
 
 use last_writes::LastWrites;
@@ -252,7 +253,7 @@ pub struct PendingSync {
     peers: BTreeMap<NodeId, PeerSync>,
     joining: BTreeMap<VnodeId, JoiningVnode>,
     non_serving: BTreeSet<VnodeId>,
-    /// Vnodes that have been compared with no peer since the [start](polls).
+    /// Vnodes that have been compared with no peer since the [start].
     uncompared: BTreeSet<VnodeId>,
     /// Vnodes that this node does not serve, and whose copy may contain undelivered hints.
     absorbed_hints: BTreeSet<VnodeId>,
@@ -325,47 +326,6 @@ impl PendingSync {
     }
 
     // ---- this node ----------------------------------------------------------------------------
-
-    /// The process has started; all peers are disconnected.
-    pub fn on_start(&mut self, startup: &StartupState, now: MonotonicMs, out: &mut Vec<Effect>) {
-        for &peer in self.peers.keys() {
-            self.recovery.on_unlinked(peer, now);
-            if startup.abandoned.contains(&peer) {
-                self.recovery.abandon(peer);
-            }
-        }
-        if startup.is_partly_repaired {
-            self.resume_partial_repair();
-        }
-        if startup.has_remote_parts {
-            self.resume_remote_repair();
-        }
-        (self.is_returning, self.has_met_no_peer) =
-            (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
-        if startup.is_restart {
-            self.schedule_within_region();
-            self.schedule_start_comparison();
-        }
-        if startup.is_unchecked {
-            self.schedule_check();
-        }
-        self.check_eligibility(out);
-    }
-
-    /// The initial handshakes have completed or timed out. Peers that did not connect are declared
-    /// dead.
-    pub fn on_handshakes_done(&mut self, out: &mut Vec<Effect>) {
-        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.on_declared_dead(peer, out));
-        self.handshakes_done = true;
-        self.check_eligibility(out);
-    }
-
-    /// A peer knows this node, so its data directory is no longer new.
-    pub fn on_peer_met(&mut self, out: &mut Vec<Effect>) {
-        self.has_met_no_peer = false;
-        self.check_eligibility(out);
-    }
 
     /// This process was paused, and others may have taken over its vnodes. It rejoins as a
     /// returning node, not before `until`.
@@ -921,11 +881,6 @@ impl PendingSync {
             .any(|&vnode| self.is_unsettled(vnode) || self.waits_for_other_regions(vnode))
     }
 
-    /// Whether the next process must [start unchecked](StartupState::is_unchecked) too.
-    pub fn is_unchecked(&self) -> bool {
-        self.is_unchecked && self.peers.values().any(|state| !state.pending.is_empty())
-    }
-
     /// Whether exchanges may be bringing writes that the streams have left out, key by key.
     pub fn is_under_repair(&self) -> bool {
         self.peers.values().any(|state| state.is_linked() && !state.pending.is_empty())
@@ -971,7 +926,18 @@ fn schedule_sync(
     peer: NodeId,
     seq: &mut SyncSeq,
 ) {
-    schedule_exchange(peers, vnode, peer, seq, true);
+    schedule_after_gap(peers, vnode, peer, seq, true);
+}
+
+/// Schedules an exchange for what the stream of `peer` may have left out, including deletes.
+fn schedule_after_gap(
+    peers: &mut BTreeMap<NodeId, PeerSync>,
+    vnode: VnodeId,
+    peer: NodeId,
+    seq: &mut SyncSeq,
+    unsettles: bool,
+) {
+    schedule_exchange(peers, vnode, peer, seq, unsettles);
     if let Some(state) = peers.get_mut(&peer) {
         state.missed_deletes.insert(vnode);
     }

@@ -19,7 +19,7 @@ fn silent_loss(member: &MemberFacts, report: &HealthReport) -> Option<Problem> {
     let host = shell_word(address.host.as_bytes());
     (keys > 0).then(|| {
         Problem::new(ProblemKind::SilentLoss, Severity::Warning, summary)
-            .effect("It has taken them back from the other replicas, so no data is lost.")
+            .effect("It has taken them back from the other replicas.")
             .step(
                 "Find out what has changed its files, or replace its disk. Then clear this report:",
                 [format!("redis-cli -h {host} -p {} CONFIG RESETSTAT", address.port)],
@@ -33,7 +33,7 @@ fn set_aside(member: &MemberFacts, report: &HealthReport) -> Option<Problem> {
     let summary = format!("{node} has set aside keys that the other replicas lack.");
     files().next().map(|_| {
         Problem::new(ProblemKind::SetAside, Severity::Warning, summary)
-            .effect("They were deleted, or lost with a disk that was replaced meanwhile.")
+            .effect("They were deleted, or lost with another node's disk or files.")
             .step(
                 format!(
                     "To bring back the missing ones, also those that were deleted, run on the \

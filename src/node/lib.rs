@@ -272,7 +272,6 @@ impl Node {
         self.spawn_gossip();
         self.linear.spawn_keepalives();
         self.repair.spawn_exchanges();
-        spawn(self.repair.disputes.clone().run());
         let repair = self.repair.clone();
         spawn(async move { repair.barriers.writer_change_loop().await });
         spawn(self.regions.clone().run());
@@ -301,6 +300,7 @@ impl Node {
         self.cluster.wait_for_peer_contact().await;
         cluster::time::wait_for_peer_clocks(&self.cluster).await;
         self.repair.pending_sync.update(PendingSync::on_handshakes_done);
+        spawn(self.repair.disputes.clone().run());
         self.repair.poll_config_check();
         self.topology.check_fenced();
         self.topology.spawn_meta();

@@ -1,14 +1,10 @@
 //! This node's part in [polls](crate::holder_poll), and the exchanges that they rely on.
-//!
-//! A log is read only at a start, so that is when a node may have lost records without noticing.
-//! It therefore compares before it serves: its next writes would hide the loss. One neighbour is
-//! enough for that, so a slow one keeps no node out.
 
 use std::collections::BTreeMap;
 
 use kvorum_base::id::{NodeId, VnodeId};
 
-use super::{Effect, PeerSync, PendingSync, StreamState, schedule_exchange, schedule_sync};
+use super::{Effect, PeerSync, PendingSync, StreamState, schedule_sync};
 use crate::holder_poll::Electorate;
 
 impl PendingSync {
@@ -32,28 +28,6 @@ impl PendingSync {
             && !self.wal_unwritable
             && !self.recovery.may_lack_data(vnode)
             && !self.joining.contains_key(&vnode)
-    }
-
-    /// Schedules exchanges with the replicas in this node's quorums, after a start.
-    pub(super) fn schedule_start_comparison(&mut self) {
-        for vnode in Vec::from_iter(self.other_replicas.keys().copied()) {
-            for peer in Vec::from_iter(self.local_replicas(vnode)) {
-                schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
-                self.peers.entry(peer).and_modify(|state| state.missed_deletes.extend([vnode]));
-                self.uncompared.insert(vnode);
-            }
-        }
-    }
-
-    /// A crash looks like a snapshot of the running node, which lacks writes that the streams will
-    /// not repeat. A watermark that rose before all replicas are compared would erase those.
-    pub(super) fn schedule_check(&mut self) {
-        self.is_unchecked = true;
-        for (&vnode, others) in &self.other_replicas {
-            for &peer in others {
-                schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
-            }
-        }
     }
 
     /// What `peer` has sent of `vnode` was not merged as it came, so they are compared again.

@@ -196,6 +196,47 @@ fn holder_that_has_missed_no_delete_waits_for_the_third_replica() {
     });
 }
 
+/// Stops all nodes, n2 first, and takes records from n1. The watermarks of the vnodes rise one by
+/// one, so n2 misses some that n1 has. Then n1 and n2 run for a while without n3.
+fn restart_all_with_loss_on_n1(stop_n2: impl FnOnce(&mut Cluster)) -> Cluster {
+    let mut cluster = start(3, EVENTUAL, "");
+    write_values(&cluster);
+    raise_watermarks(&cluster, 1);
+    for _ in 0..6 {
+        run_each(&cluster, 1, 0..FILLERS, "SET gone:# 1");
+        run_each(&cluster, 1, 0..FILLERS, "DEL gone:#");
+        thread::sleep(Duration::from_millis(500));
+    }
+    stop_n2(&mut cluster);
+    thread::sleep(Duration::from_secs(2));
+    [1, 3].into_iter().for_each(|node| assert!(cluster.terminate(node).success()));
+    lose_records_where(&cluster, 1, |record| has(record, "lost"));
+    [1, 2].into_iter().for_each(|node| cluster.launch(node));
+    settle();
+    cluster.launch(3);
+    cluster
+}
+
+#[test]
+fn holder_whose_watermark_lags_waits_for_the_third_replica() {
+    simulate(|| {
+        let cluster = restart_all_with_loss_on_n1(|it| assert!(it.terminate(2).success()));
+        assert_values(&cluster, 3);
+    });
+}
+
+/// After a crash, n2 cannot tell its directory from a snapshot that has missed deletes.
+#[test]
+fn keys_that_were_dropped_on_a_damaged_peers_silence_are_reported() {
+    simulate(|| {
+        let cluster = &restart_all_with_loss_on_n1(|it| it.kill(2));
+        (0..2).for_each(|_| settle());
+        let text = status(cluster, 1);
+        assert!(text.contains("The files of n1 lacked values"), "{text}");
+        assert!(text.contains("n2 has set aside keys") && text.contains("-after-loss"), "{text}");
+    });
+}
+
 /// n2 is away, so the others purge their tombstones under author watermarks.
 #[test]
 fn loss_is_found_while_a_member_is_away() {

@@ -17,10 +17,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_anti_entropy::holder_poll::{HolderPoll, Verdict};
+use kvorum_anti_entropy::holder_poll::{HolderPoll, KnownDeletes, Verdict};
 use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::Dot;
+use kvorum_causality::watermark::Watermark;
 use kvorum_runtime::task::spawn_blocking;
-use kvorum_runtime::time::{sleep, timeout};
+use kvorum_runtime::time::timeout;
 use kvorum_runtime::{error, warn};
 use kvorum_value::omission::Omission;
 
@@ -36,9 +38,6 @@ use set_aside::SetAsideFiles;
 
 /// While there are set-aside files, they are listed this often: an operator may remove them.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Interval between checks whether the initial handshakes are over.
-const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What to do about one dispute.
 #[derive(Clone, Copy, Debug)]
@@ -82,6 +81,7 @@ impl DisputeResolver {
         &self.executor.receiver.screen.disputes
     }
 
+    /// Start it after the initial handshakes, or it would decide without replicas that are up.
     pub(crate) async fn run(self: Arc<DisputeResolver>) {
         let resolver = self.clone();
         let _ = spawn_blocking(move || resolver.set_aside.open()).await;
@@ -106,10 +106,6 @@ impl DisputeResolver {
     /// Polls the replicas about all witnesses of a round.
     async fn decide(&self, round: &[Dispute]) -> Vec<Resolution> {
         let Executor { cluster, engine, .. } = &*self.executor;
-        // A starting node would otherwise decide without the replicas that it is about to link with.
-        while !cluster.unsettled.read(|pending| pending.are_handshakes_done()) {
-            sleep(HANDSHAKE_POLL_INTERVAL).await;
-        }
         let mut ballots = Vec::new();
         for Dispute { peer, vnode, key, peer_watermark, removal, rejection, .. } in round {
             let mut add = |omission: &Omission, poll: HolderPoll| {
@@ -119,18 +115,12 @@ impl DisputeResolver {
             if let Some(removal) = removal {
                 // Only an exchange's entries come with a watermark.
                 let may_purge_early = peer_watermark.has_authors() || peer_watermark.is_none();
-                // The store's watermark lags behind what this node has confirmed to the authors.
-                let has_confirmed = peer_watermark.has_authors()
-                    && self.gc.progress.lock().watermark(*vnode).covers_authors_of(peer_watermark);
-                let poll = HolderPoll::new(*peer, may_purge_early);
-                add(
-                    &removal.omission,
-                    poll.with_current_holder(removal.is_current || has_confirmed),
-                );
+                let known = self.known_deletes(*vnode, *peer, peer_watermark);
+                add(&removal.omission, HolderPoll::new(*peer, may_purge_early, known));
             }
             if let Some(omission) = rejection {
                 let may_purge_early = engine.store.watermark(*vnode).has_authors();
-                add(omission, HolderPoll::new(cluster.id(), may_purge_early));
+                add(omission, HolderPoll::new(cluster.id(), may_purge_early, KnownDeletes::None));
             }
         }
         let mut verdicts = self.polls.run(ballots).await.into_iter();
@@ -142,7 +132,7 @@ impl DisputeResolver {
             let drops = dispute.removal.as_ref().is_some_and(|removal| {
                 match verdict_on(&removal.omission) {
                     Verdict::Deleted | Verdict::Undecided => true,
-                    Verdict::Suspect => removal.may_be_outdated,
+                    Verdict::Suspect => false,
                     Verdict::Lost => {
                         overruled.insert(dispute.peer);
                         false
@@ -153,9 +143,33 @@ impl DisputeResolver {
             Resolution { drops, takes_back }
         }));
         for peer in overruled {
+            self.set_aside.on_silent_loss();
             warn!(%peer, "a peer lacks values that the other replicas hold; keeping them");
         }
         resolutions
+    }
+
+    /// Which deletes below `theirs`, the watermark of `peer`, this node has.
+    fn known_deletes(&self, vnode: VnodeId, peer: NodeId, theirs: &Watermark) -> KnownDeletes {
+        let Executor { cluster, engine, .. } = &*self.executor;
+        let (may_be_snapshot, has_stream) =
+            cluster.unsettled.read(|it| (it.is_unchecked(), it.has_deletes_of(vnode, peer)));
+        // The store's watermark lags behind what this node has confirmed to the authors.
+        let own = engine.store.watermark(vnode).union(&self.gc.progress.lock().watermark(vnode));
+        // The author watermarks of two linked nodes rise in turn, so what the streams bring counts.
+        let has_writes = |&upto: &Dot| {
+            own.covers(upto)
+                || upto.actor == engine.actor()
+                || has_stream && upto.actor.belongs_to(peer)
+        };
+        // This node has confirmed every common watermark, so only a snapshot can lack its deletes.
+        if may_be_snapshot && own.common() < theirs.common() {
+            KnownDeletes::None
+        } else if !theirs.is_none() && theirs.authors().iter().all(has_writes) {
+            KnownDeletes::All
+        } else {
+            KnownDeletes::Common
+        }
     }
 
     /// Changes the store, and returns whether all of that is in the WAL. Blocks on the disk.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   set-aside/TIME.backup              deleted while this node was away, in all likelihood
-//!   set-aside/TIME-after-loss.backup   a disk was lost meanwhile, so this may be the only copy
+//!   set-aside/TIME-after-loss.backup   a replica has lost data, so this may be the only copy
 //! ```
 //!
 //! `kvorum restore` reads both. TIME is in Unix milliseconds.
@@ -47,7 +47,7 @@ const WARNING: &str = "a replica has dropped these keys because its peers lacked
 /// One file of keys that were set aside. Those that are removed first are the least.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SetAsideFile {
-    /// Whether a disk was lost after its keys had been written.
+    /// Whether a replica has lost data after its keys had been written.
     pub(crate) is_after_loss: bool,
     created_at: UnixMs,
     /// Where it is.
@@ -74,6 +74,8 @@ pub(crate) struct SetAsideFiles {
     files: Mutex<Vec<SetAsideFile>>,
     /// By `is_after_loss`.
     open_files: Mutex<[Option<OpenFile>; 2]>,
+    /// When a poll last showed that a peer had lost values without noticing.
+    silent_loss_at: Mutex<Option<UnixMs>>,
 }
 
 impl SetAsideFiles {
@@ -89,6 +91,7 @@ impl SetAsideFiles {
             keep_ms: options.set_aside_ms,
             files: Mutex::default(),
             open_files: Mutex::default(),
+            silent_loss_at: Mutex::default(),
         }
     }
 
@@ -118,21 +121,40 @@ impl SetAsideFiles {
         if keys.is_empty() || self.keep_ms == 0 || self.engine.log.is_none() {
             return;
         }
-        let (after_loss, others) = keys.keys().partition(|key| self.may_be_lost(key.0, keys[*key]));
+        // An earlier dispute, with another peer, may have dropped a key already.
+        let stored = keys.keys().filter(|(vnode, key)| self.may_have_value(*vnode, key));
+        let (after_loss, others) = stored.partition(|key| self.may_be_lost(key.0, keys[*key]));
         for (is_after_loss, keys) in [(true, after_loss), (false, others)] {
             let (keys, mut written): (Vec<_>, u64) = (keys, 0);
             if !keys.is_empty()
                 && let Err(why) = self.write(is_after_loss, &keys, &mut written)
             {
-                // An earlier dispute, with another peer, may have dropped a key already.
-                let stored = keys.iter().filter(|(vnode, key)| self.may_have_value(*vnode, key));
-                let keys = (stored.count() as u64).saturating_sub(written);
+                let keys = (keys.len() as u64).saturating_sub(written);
                 self.metrics.set_aside_failures.add(keys);
                 error!(keys, %why, "cannot set aside keys that the peers lack; dropping them anyway");
             }
             self.metrics.set_aside_keys.add(written);
         }
         self.sweep();
+    }
+
+    /// A peer has lost values, so those that were dropped on its silence may not have been deleted.
+    /// The next sweep renames their files.
+    pub(super) fn on_silent_loss(&self) {
+        *self.silent_loss_at.lock() = Some(clock::now());
+    }
+
+    /// Renames the files from before the last silent loss, and from the repair that has shown it.
+    fn mark_silent_loss(&self) {
+        let Some(found_at) = *self.silent_loss_at.lock() else { return };
+        for SetAsideFile { is_after_loss, created_at, path, .. } in self.list() {
+            if !is_after_loss
+                && created_at.0 < found_at.0 + FILE_AGE_MAX_MS
+                && let Err(why) = local_disk().rename(&path, &self.path_of(true, created_at))
+            {
+                warn!(path = %path.display(), %why, "cannot rename a file of set-aside keys");
+            }
+        }
     }
 
     /// Whether `key` is live, or on disk.
@@ -266,6 +288,7 @@ impl SetAsideFiles {
 
     /// Removes the files that are too old or exceed the share. The node's time must be confirmed.
     pub(super) fn sweep(&self) {
+        self.mark_silent_loss();
         let (disk, now, mut files) = (local_disk(), clock::now(), self.list());
         let mut size: u64 = files.iter().map(|file| file.size).sum();
         let share = if files.is_empty() { 0 } else { self.share() };

@@ -34,10 +34,6 @@ pub(crate) enum DisputedState {
 #[derive(Debug)]
 pub(crate) struct DisputedRemoval {
     pub(crate) omission: Omission,
-    /// Whether this node may have missed a delete that all members had confirmed.
-    pub(crate) may_be_outdated: bool,
-    /// Whether this node has every delete that the peer has purged under author watermarks.
-    pub(crate) is_current: bool,
     /// Whether eviction may delete the key at any time, so that no copy is kept.
     pub(crate) is_evictable: bool,
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{MemberIndex, VnodeId};
-use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_causality::context::CausalContext;
 use kvorum_causality::watermark::Watermark;
 use kvorum_ring::database::{flush_marker_scope, name_of};
@@ -151,11 +151,8 @@ impl OmissionScreen {
             Some(_) => Screening::Defer,
         };
         if removal.is_some() || rejection.is_some() {
-            let removal = removal.map(|(omission, is_evictable)| {
-                let may_be_outdated = watermark.common() < sender.watermark.common();
-                let is_current = self.has_deletes_purged_by(sender, vnode, &watermark);
-                DisputedRemoval { omission, may_be_outdated, is_current, is_evictable }
-            });
+            let removal =
+                removal.map(|(omission, is_evictable)| DisputedRemoval { omission, is_evictable });
             // A node that serves has compared since its start, and lacks nothing.
             let is_blocking = removal.is_some() || is_returning;
             self.disputes
@@ -181,24 +178,6 @@ impl OmissionScreen {
         })
     }
 
-    /// Whether this node, at the watermark `own`, has each delete below the author watermarks of
-    /// `sender`. Those of two linked nodes rise in turn, so what the streams bring counts too.
-    fn has_deletes_purged_by(
-        &self,
-        sender: StateSender<'_>,
-        vnode: VnodeId,
-        own: &Watermark,
-    ) -> bool {
-        let peer = self.cluster.routes.node(sender.peer);
-        let has_stream = self.cluster.unsettled.read(|it| it.has_deletes_of(vnode, peer));
-        let has_writes = |upto: &Dot| {
-            own.covers(*upto)
-                || upto.actor == self.engine.actor()
-                || has_stream && upto.actor.belongs_to(peer)
-        };
-        !sender.watermark.is_none() && sender.watermark.authors().iter().all(has_writes)
-    }
-
     /// When the common watermark of `vnode` was last withdrawn, if no later one has replaced it.
     fn withdrawn_at(&self, vnode: VnodeId) -> Option<Hlc> {
         let state = &self.engine.node_state;
@@ -218,12 +197,7 @@ impl OmissionScreen {
         // Without witnesses there is no poll: the increments are set aside, and removed.
         let (witnesses, required) = (Default::default(), CausalContext::new());
         let omission = Omission { witnesses, required, has_new_writes: true, oldest: Hlc::ZERO };
-        let removal = Some(DisputedRemoval {
-            omission,
-            may_be_outdated: true,
-            is_current: false,
-            is_evictable: false,
-        });
+        let removal = Some(DisputedRemoval { omission, is_evictable: false });
         self.disputes.open(Dispute { removal, ..self.dispute(state, Some(corrected.entry)) }, true);
         Screening::Defer
     }

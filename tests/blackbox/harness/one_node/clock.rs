@@ -1,5 +1,7 @@
 //! Faults of the victim's wall clock.
 
+use rustix::process::Signal;
+
 use crate::platform::Cut;
 
 use super::fault::Fault;
@@ -11,6 +13,7 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault::new("ahead", |trial| stay_wrong(trial, 1)),
     Fault::new("behind", |trial| stay_wrong(trial, -1)),
     Fault::new("at-boot", at_boot),
+    Fault::new("at-cluster-start", at_cluster_start),
     Fault::new("cut-off", cut_off),
 ];
 
@@ -49,6 +52,20 @@ fn at_boot(trial: &mut Trial<'_>) -> Result<(), String> {
     let offset_s = draw_offset(trial);
     set_offset(trial, offset_s);
     trial.start(trial.victim)?;
+    serve_and_correct(trial)
+}
+
+/// All nodes restart, and for a while the victim and one other run without a third clock.
+fn at_cluster_start(trial: &mut Trial<'_>) -> Result<(), String> {
+    let (ids, first) = (trial.nodes.ids(), [trial.victim, trial.witness()]);
+    ids.iter().try_for_each(|&id| trial.stop(id, Signal::TERM))?;
+    // A group's clock resumes where it has stopped, and only two right clocks make up for the pause.
+    let sign = if trial.setup.is_linear() { 1 } else { trial.pick(&[1, -1]) };
+    let offset_s = sign * trial.pick(&OFFSETS_S[2..]);
+    set_offset(trial, offset_s);
+    first.iter().try_for_each(|&id| trial.start(id))?;
+    trial.serve(GC_ROUND_S);
+    ids.into_iter().filter(|id| !first.contains(id)).try_for_each(|id| trial.start(id))?;
     serve_and_correct(trial)
 }
 

@@ -17,6 +17,7 @@ use super::trial::{GC_ROUND_S, Trial};
 
 pub(super) const FAULTS: &[Fault] = &[
     Fault::new("oldest-segment", oldest_segment),
+    Fault::new("unnoticed", unnoticed_loss).only_if(Setup::has_repair),
     Fault::new("missing", |trial| damage_file(trial, Damage::Missing)),
     Fault::new("empty", |trial| damage_file(trial, Damage::Empty)),
     Fault::new("cut", |trial| damage_file(trial, Damage::Cut)),
@@ -90,6 +91,26 @@ pub(super) fn oldest_segment(trial: &mut Trial<'_>) -> Result<(), String> {
     take_down(trial)?;
     remove_oldest_segment(trial, trial.victim);
     bring_up(trial)
+}
+
+/// It loses a segment together with the record of its segments. Another node may start late.
+fn unnoticed_loss(trial: &mut Trial<'_>) -> Result<(), String> {
+    let (victim, late) = (trial.victim, trial.witness());
+    age_log(trial, &[victim])?;
+    trial.converge()?;
+    trial.pause_clients();
+    let ids = trial.nodes.ids();
+    let stopped = trial.pick(&[&[victim][..], &[victim, late], &ids]).to_vec();
+    stopped.iter().try_for_each(|&id| trial.stop(id, Signal::TERM))?;
+    remove_oldest_segment(trial, victim);
+    let testbed = &trial.nodes.testbed;
+    let bounds = testbed.files(victim).into_iter().filter(|path| path.ends_with("bounds"));
+    bounds.for_each(|path| testbed.remove_file(victim, &path));
+    trial.ledger.rules().allows_stale_reads = true;
+    stopped.iter().filter(|&&id| id != late).try_for_each(|&id| trial.start(id))?;
+    trial.resume_clients();
+    trial.serve(2 * GC_ROUND_S);
+    if stopped.contains(&late) { trial.start(late) } else { Ok(()) }
 }
 
 /// One of these files. Half of the time it is a segment, and a large one more likely.

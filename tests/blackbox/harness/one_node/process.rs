@@ -7,12 +7,14 @@ use rustix::process::Signal;
 use crate::platform::{Instant, thread};
 
 use super::fault::Fault;
+use super::ledger::ClientMode;
 use super::trial::{GC_ROUND_S, LONG_FAULT_S, Trial};
 
 pub(super) const FAULTS: &[Fault] = &[
     Fault::new("killed", killed),
     Fault::new("frozen", frozen),
     Fault::new("starved", starved),
+    Fault::new("lagging-at-restart", lagging_at_restart),
     Fault::new("started-first", |trial| start_before_others(trial, 1)),
     Fault::new("started-alone", |trial| start_before_others(trial, LONG_FAULT_S)),
     Fault::new("started-last", started_last),
@@ -43,6 +45,21 @@ fn starved(trial: &mut Trial<'_>) -> Result<(), String> {
         trial.nodes.signal(trial.victim, Signal::CONT);
         thread::sleep(Duration::from_millis(trial.rng.u64(1..100)));
     }
+    Ok(())
+}
+
+/// The victim is far behind while another node restarts, which must serve without waiting for it.
+fn lagging_at_restart(trial: &mut Trial<'_>) -> Result<(), String> {
+    trial.nodes.testbed.set_rate(trial.victim, Some(16 << 10));
+    trial.set_victim_client(ClientMode::Stopped);
+    trial.write_large_values(1 << 20);
+    let other = trial.witness();
+    trial.stop(other, Signal::TERM)?;
+    trial.start(other)?;
+    trial.serve(GC_ROUND_S);
+    trial.check_serving()?;
+    trial.nodes.testbed.set_rate(trial.victim, None);
+    trial.set_victim_client(ClientMode::Judged);
     Ok(())
 }
 

@@ -1,0 +1,79 @@
+//! The exchanges that a starting process needs.
+//!
+//! A log is read only at a start, so that is when a node may have lost records without noticing.
+//! It therefore compares before it serves: its next writes would hide the loss. One neighbour is
+//! enough for that, so a slow one keeps no node out.
+
+use kvorum_base::id::NodeId;
+use kvorum_base::time::MonotonicMs;
+
+use super::{Effect, PendingSync, StartupState, schedule_after_gap, schedule_exchange};
+
+impl PendingSync {
+    /// The process has started; all peers are disconnected.
+    pub fn on_start(&mut self, startup: &StartupState, now: MonotonicMs, out: &mut Vec<Effect>) {
+        for &peer in self.peers.keys() {
+            self.recovery.on_unlinked(peer, now);
+            if startup.abandoned.contains(&peer) {
+                self.recovery.abandon(peer);
+            }
+        }
+        if startup.is_partly_repaired {
+            self.resume_partial_repair();
+        }
+        if startup.has_remote_parts {
+            self.resume_remote_repair();
+        }
+        (self.is_returning, self.has_met_no_peer) =
+            (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
+        if startup.is_restart {
+            self.schedule_within_region();
+            self.schedule_start_comparison();
+        }
+        if startup.is_unchecked {
+            self.schedule_check();
+        }
+        self.check_eligibility(out);
+    }
+
+    /// The initial handshakes have completed or timed out. Peers that did not connect are declared
+    /// dead.
+    pub fn on_handshakes_done(&mut self, out: &mut Vec<Effect>) {
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        peers.into_iter().for_each(|peer| self.on_declared_dead(peer, out));
+        self.handshakes_done = true;
+        self.check_eligibility(out);
+    }
+
+    /// A peer knows this node, so its data directory is no longer new.
+    pub fn on_peer_met(&mut self, out: &mut Vec<Effect>) {
+        self.has_met_no_peer = false;
+        self.check_eligibility(out);
+    }
+
+    /// Schedules exchanges with the replicas in this node's quorums, after a start.
+    fn schedule_start_comparison(&mut self) {
+        for vnode in Vec::from_iter(self.other_replicas.keys().copied()) {
+            for peer in Vec::from_iter(self.local_replicas(vnode)) {
+                schedule_after_gap(&mut self.peers, vnode, peer, &mut self.seq, false);
+                self.uncompared.insert(vnode);
+            }
+        }
+    }
+
+    /// A crash looks like a snapshot of the running node, which lacks writes that the streams will
+    /// not repeat. A watermark that rose before all replicas are compared would erase those.
+    fn schedule_check(&mut self) {
+        self.is_unchecked = true;
+        for (&vnode, others) in &self.other_replicas {
+            for &peer in others {
+                schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
+            }
+        }
+    }
+
+    /// Whether the next process must [start unchecked](StartupState::is_unchecked) too.
+    pub fn is_unchecked(&self) -> bool {
+        self.is_unchecked && self.peers.values().any(|state| !state.pending.is_empty())
+    }
+}
