@@ -61,6 +61,8 @@ pub struct MemberFacts {
     pub address: Address,
     pub presence: Presence,
     pub is_disk_stalled: bool,
+    /// Whether it last reported a read of its disk that keeps failing.
+    pub is_disk_unreadable: bool,
     pub is_log_failing: bool,
     pub is_clock_skewed: bool,
     /// The age of the oldest write that it has not acknowledged.

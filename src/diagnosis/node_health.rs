@@ -30,6 +30,7 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
         } else if member.presence != Presence::Unreachable {
             problems
                 .extend(node.disk_failing().or_else(|| node.log_damaged()).or(node.not_ready()));
+            problems.extend(node.disk_unreadable());
             problems.extend(node.repair_interrupted().or_else(|| node.under_repair()));
             problems.extend(node.memory_full());
             problems.extend(node.warnings());
@@ -71,7 +72,10 @@ impl NodeHealth<'_> {
 
     fn disk_stalled(&self) -> Problem {
         let node = self.member.node();
-        let summary = format!("The disk of {node} has stalled.");
+        let summary = match self.member.is_disk_unreadable {
+            true => format!("The disk of {node} cannot be read."),
+            false => format!("The disk of {node} has stalled."),
+        };
         let mut problem = Problem::new(ProblemKind::DiskStalled, Severity::Critical, summary);
         if let Some(why) = &self.report.unready {
             problem = problem.effect(format!("{node} is not ready: it {why}."));
@@ -90,6 +94,16 @@ impl NodeHealth<'_> {
             ),
             false => problem,
         }
+    }
+
+    /// Of a node that has not stepped down for it.
+    fn disk_unreadable(&self) -> Option<Problem> {
+        let summary = format!("The disk of {} cannot be read.", self.member.node());
+        self.member.is_disk_unreadable.then(|| {
+            Problem::new(ProblemKind::DiskFailing, Severity::Critical, summary)
+                .effect("No other node can take over, so requests for values on that disk fail.")
+                .advice("Check its volume.")
+        })
     }
 
     fn disk_failing(&self) -> Option<Problem> {

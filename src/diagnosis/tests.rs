@@ -30,6 +30,7 @@ fn cluster(regions: &str) -> ClusterFacts {
             member,
             presence: Presence::Serving,
             is_disk_stalled: false,
+            is_disk_unreadable: false,
             is_log_failing: false,
             is_clock_skewed: false,
             lag_ms: 0,

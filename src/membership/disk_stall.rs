@@ -10,6 +10,9 @@
 //!      └── no slow call for the hold time, or the disk works and is needed ───────┘
 //! ```
 //!
+//! A read that keeps failing counts as an overdue call, for which the node steps down only if the
+//! others have a quorum.
+//!
 //! All times are multiples of the *slow time*, a fifth of `disk-stall-timeout`.
 //!
 //! Invariants: the node with the fastest disk never steps down. A node never returns while a call
@@ -32,6 +35,9 @@ const HOLD_MAX: u64 = 60;
 const STEP_DOWN_RATIO: u64 = 3;
 const STAY_DOWN_RATIO: u64 = 2;
 
+/// The wait that a node reports while it cannot read its disk, so that no peer yields to it.
+pub const UNREADABLE_WAIT_MS: u32 = u32::MAX;
+
 /// The ages of the oldest running disk calls; 0 if there is none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskSample {
@@ -39,6 +45,8 @@ pub struct DiskSample {
     pub access_ms: u64,
     /// Of a sync.
     pub sync_ms: u64,
+    /// Whether a read has failed, and so has its last retry.
+    pub is_unreadable: bool,
 }
 
 /// How well a set of peers can serve without this node.
@@ -61,6 +69,8 @@ pub struct DiskVerdict {
     pub is_stalled: bool,
     /// A call has been running for twice the timeout.
     pub is_hung: bool,
+    /// As in the last sample.
+    pub is_unreadable: bool,
     /// Whether the node has to leave its roles to others.
     pub must_step_down: bool,
 }
@@ -100,20 +110,24 @@ impl StallDetector {
         let is_overdue = self.track_limping(now_ms, slow_ms, blocking_ms) || age_ms >= timeout_ms;
         self.verdict.is_stalled |= is_overdue;
         self.verdict.is_hung = age_ms >= HUNG * slow_ms;
+        self.verdict.is_unreadable = sample.is_unreadable;
+        let failed_ms = if sample.is_unreadable { timeout_ms } else { 0 };
+        if sample.is_unreadable {
+            self.slow_at_ms = now_ms;
+        }
 
         if self.verdict.must_step_down {
-            let is_needed = || {
-                age_ms < timeout_ms
-                    && cover(self.verdict.wait_ms / STAY_DOWN_RATIO) < PeerCover::Full
-            };
+            let wait_ms = self.verdict.wait_ms.max(failed_ms);
+            let is_needed =
+                || age_ms < timeout_ms && cover(wait_ms / STAY_DOWN_RATIO) < PeerCover::Full;
             if now_ms - self.slow_at_ms >= self.hold_ms || is_needed() {
                 (self.verdict.must_step_down, self.returned_at_ms) = (false, now_ms);
             }
-        } else if is_overdue {
+        } else if is_overdue || sample.is_unreadable {
             // A node that serves nothing is not worth keeping for a quorum.
             let is_useless = blocking_ms >= HUNG * slow_ms;
             let required = if is_useless { PeerCover::Partial } else { PeerCover::Full };
-            if cover(age_ms / STEP_DOWN_RATIO) >= required {
+            if cover(age_ms.max(failed_ms) / STEP_DOWN_RATIO) >= required {
                 let is_relapse = now_ms - self.returned_at_ms < HOLD_MAX * slow_ms;
                 let hold_ms = if is_relapse { 2 * self.hold_ms } else { 0 };
                 self.hold_ms = hold_ms.clamp(QUIET * slow_ms, HOLD_MAX * slow_ms);
@@ -161,7 +175,7 @@ mod tests {
         let (mut detector, mut changes) = (StallDetector::default(), Vec::new());
         let cover = |max_ms| if peer_ms <= max_ms { peers } else { PeerCover::None };
         for now_ms in (0..120_000).step_by(100) {
-            let sample = DiskSample { access_ms: 0, sync_ms: sync_ms(now_ms) };
+            let sample = DiskSample { sync_ms: sync_ms(now_ms), ..DiskSample::default() };
             let verdict = detector.on_sample(now_ms, 5_000, sample, replies_await_sync, &cover);
             if verdict.must_step_down == (changes.len() % 2 == 0) {
                 changes.push(now_ms / 1_000);
@@ -210,9 +224,27 @@ mod tests {
     }
 
     #[test]
+    fn node_that_cannot_read_is_away_while_the_others_have_a_quorum() {
+        let mut detector = StallDetector::default();
+        for (now_ms, is_unreadable, peers, is_away) in [
+            (0, true, PeerCover::Partial, false),
+            (100, true, PeerCover::Full, true),
+            (90_000, true, PeerCover::Full, true),
+            (90_100, true, PeerCover::Partial, false),
+            (90_200, true, PeerCover::Full, true),
+            (90_300, false, PeerCover::Full, true),
+            (99_000, false, PeerCover::Full, false),
+        ] {
+            let sample = DiskSample { is_unreadable, ..DiskSample::default() };
+            let verdict = detector.on_sample(now_ms, 5_000, sample, true, &|_| peers);
+            assert_eq!(verdict.must_step_down, is_away, "at {now_ms}");
+        }
+    }
+
+    #[test]
     fn timeout_of_zero_switches_detection_off() {
         let (mut detector, cover) = (StallDetector::default(), |_| PeerCover::Full);
-        let sample = DiskSample { access_ms: 9_000, sync_ms: 0 };
+        let sample = DiskSample { access_ms: 9_000, ..DiskSample::default() };
         assert!(detector.on_sample(9_000, 5_000, sample, true, &cover).must_step_down);
         assert_eq!(detector.on_sample(9_100, 0, sample, true, &cover), DiskVerdict::default());
     }

@@ -1,5 +1,5 @@
 //! The thread that watches the disk, and takes the node out of the cluster while it has stalled
-//! ([`kvorum_membership::disk_stall`]).
+//! or cannot be read ([`kvorum_membership::disk_stall`]).
 //!
 //! ```text
 //!  disk calls ─► detector ─► status ─┬─► data links: closed and refused
@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::fsync::FsyncPolicy;
-use kvorum_membership::disk_stall::{DiskVerdict, PeerCover, StallDetector};
+use kvorum_membership::disk_stall::{DiskVerdict, PeerCover, StallDetector, UNREADABLE_WAIT_MS};
+use kvorum_membership::heartbeat::GossipReport;
 use kvorum_peer::state::DownReason;
 use kvorum_runtime::thread::{self, Thread};
 use kvorum_runtime::time::sleep;
@@ -78,7 +79,11 @@ impl DiskWatchdog {
             control_links(node, verdict);
         }
         // An idle disk looks healthy. A slow peer compares itself with this one.
-        if is_suspect || cluster.live_reports().values().any(|peer| peer.disk_wait_ms > 0) {
+        let is_slow = |peer: &GossipReport| (1..UNREADABLE_WAIT_MS).contains(&peer.disk_wait_ms);
+        if is_suspect
+            || DiskCalls::of_process().has_failed_read()
+            || cluster.live_reports().values().any(is_slow)
+        {
             self.start_probe(node.engine.node_state.dir());
         }
     }
@@ -120,13 +125,20 @@ fn publish(node: &Node, verdict: DiskVerdict) {
             node.update_client_gate(status);
         }
     });
-    if (verdict.is_stalled, verdict.must_step_down) != (before.is_stalled, before.must_step_down) {
+    let state = |it: DiskVerdict| (it.is_stalled, it.is_unreadable, it.must_step_down);
+    if state(verdict) != state(before) {
         let _ = thread::spawn("disk-report", move || log_change(verdict));
     }
 }
 
-fn log_change(DiskVerdict { wait_ms, is_stalled, must_step_down, .. }: DiskVerdict) {
+fn log_change(DiskVerdict { wait_ms, is_stalled, is_unreadable, must_step_down, .. }: DiskVerdict) {
     match (is_stalled, must_step_down) {
+        (false, true) if is_unreadable => {
+            error!("disk cannot be read; stepping down so that peers take over")
+        }
+        (false, false) if is_unreadable => {
+            error!("disk cannot be read; no peer can take over, so requests may fail")
+        }
         (true, true) => error!(wait_ms, "disk has stalled; stepping down so that peers take over"),
         (true, false) => {
             error!(wait_ms, "disk has stalled; no peer can take over, so requests may wait")
@@ -147,8 +159,10 @@ fn control_links(node: &Node, verdict: DiskVerdict) {
     }
 }
 
-/// Makes each kind of call once. Only their duration matters: an error is an answer too.
+/// Repeats a failed read, and makes each kind of call once. Of those only the duration matters: an
+/// error is an answer too.
 fn probe(path: &Path) {
+    DiskCalls::of_process().retry_failed_read();
     let disk = local_disk();
     if let Ok(file) = disk.open_or_create(path, FileMode::Normal) {
         let _ = file.write_at(0, b"\n");

@@ -213,6 +213,7 @@ impl<'a> HealthProbe<'a> {
                 member,
                 presence: presence(status),
                 is_disk_stalled: status.is_disk_stalled(),
+                is_disk_unreadable: status.is_disk_unreadable(),
                 is_log_failing: node.cluster.is_log_failing(status.node),
                 is_clock_skewed: status.is_clock_skewed,
                 lag_ms: status.lag_ms,
@@ -304,7 +305,9 @@ fn presence(status: &MemberStatus) -> Presence {
     match status.reachability {
         Reachability::Up | Reachability::LastResort => Presence::Serving,
         Reachability::Recovering => Presence::CatchingUp,
-        _ if status.is_disk_stalled() && status.silence_ms < HEARD_WITHIN_MS => {
+        _ if (status.is_disk_stalled() || status.is_disk_unreadable())
+            && status.silence_ms < HEARD_WITHIN_MS =>
+        {
             Presence::HeartbeatsOnly
         }
         Reachability::Down | Reachability::Reconnecting => Presence::Unreachable,

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use kvorum_base::id::NodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_coordinator::reachability::Reachability;
+use kvorum_membership::disk_stall::UNREADABLE_WAIT_MS;
 use kvorum_membership::gossip::{GossipView, MemberState};
 use kvorum_membership::heartbeat::GossipReport;
 use kvorum_membership::usage::{MemberUsage, ResourceUsage, fullest};
@@ -53,7 +54,12 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
-    /// Whether its last heartbeat said that its disk has stalled.
+    /// Whether its last heartbeat said that it cannot read its disk.
+    pub(crate) fn is_disk_unreadable(&self) -> bool {
+        self.report.is_some_and(|report| report.disk_wait_ms == UNREADABLE_WAIT_MS)
+    }
+
+    /// Whether its last heartbeat said that its disk has stalled, or has made it step down.
     pub fn is_disk_stalled(&self) -> bool {
         self.report.is_some_and(|report| report.is_disk_stalled)
     }
@@ -65,7 +71,10 @@ impl Node {
         let own = self.cluster.own_report(self.cluster.is_quorum_eligible(&self.engine));
         let disk = self.cluster.disk.status().verdict;
         GossipReport {
-            disk_wait_ms: u32::try_from(disk.wait_ms).unwrap_or(u32::MAX),
+            disk_wait_ms: match disk.is_unreadable {
+                true => UNREADABLE_WAIT_MS,
+                false => disk.wait_ms.min(u64::from(UNREADABLE_WAIT_MS - 1)) as u32,
+            },
             is_disk_stalled: disk.is_stalled || disk.must_step_down,
             fullness: Some(self.engine.usage()),
             region_lag_ms: self.own_region_lag_ms(),

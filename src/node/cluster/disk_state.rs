@@ -3,6 +3,7 @@
 //! Invariant: nothing here takes a lock that a thread may hold while it waits for the disk.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -44,6 +45,9 @@ impl DiskStatus {
     /// Why the disk makes the node unready, phrased to follow "this node …".
     pub fn unready_reason(&self) -> Option<&'static str> {
         match self.has_stepped_down() {
+            true if self.verdict.is_unreadable => {
+                Some("has stepped down because it cannot read its disk")
+            }
             true => Some("has stepped down because its disk has stalled"),
             false => self.verdict.is_hung.then_some("waits for its disk, which has stalled"),
         }
@@ -106,6 +110,16 @@ impl Cluster {
             .iter()
             .filter_map(|(node, report)| Some((self.routes.index(*node)?, *report)))
             .collect()
+    }
+
+    /// The error reply to a request that has done nothing, because a value cannot be read. If this
+    /// node is about to step down for that, another will serve a retry.
+    pub(crate) fn read_error_text(&self, why: &io::Error) -> String {
+        let steps_down = why.raw_os_error().is_some()
+            && self.disk.timeout_ms() > 0
+            && self.peer_cover(0) == PeerCover::Full;
+        let code = if steps_down { "TRYAGAIN" } else { "ERR" };
+        format!("{code} the value is on disk and cannot be read: {why}")
     }
 
     /// How well the peers whose disks take at most `wait_ms_max` can serve without this node.

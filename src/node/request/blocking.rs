@@ -95,12 +95,7 @@ impl Scheduler {
                 return self.serve_or_block(batch, task, out, reply_to);
             }
             Ok(pinned) => pinned,
-            Err(why) => {
-                return reply_error(
-                    out,
-                    format!("ERR the value is on disk and cannot be read: {why}"),
-                );
-            }
+            Err(why) => return reply_error(out, self.cluster.read_error_text(&why)),
         };
         if let Some((peer, id)) = batch.events.forwarded
             && self.replication.supports(peer, Capability::Receipts)

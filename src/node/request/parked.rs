@@ -339,8 +339,7 @@ impl Scheduler {
         // A value may be spilled again, or the command may need further keys.
         loop {
             if let Err(why) = self.engine.load_blocking(batch, &cold) {
-                let error =
-                    error_reply(&format!("ERR the value is on disk and cannot be read: {why}"));
+                let error = error_reply(&self.cluster.read_error_text(&why));
                 return batch.complete(deferred.reply_to, FwdStatus::NotRun, error);
             }
             let left = deferred.resume(&self.local, batch, &mut |batch, request, out, take| {

@@ -7,6 +7,7 @@ use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value, text};
 use crate::support::cluster::Cluster;
 use crate::support::disk_delay::{ALL_CALLS, DiskDelay, READS, RENAMES, SYNCS, WRITES};
+use crate::support::filler::noise;
 use crate::support::poll::until;
 
 use super::{
@@ -71,6 +72,37 @@ fn coordinator_or_replica_whose_log_hangs_is_replaced_and_returns() {
             assert_returns(cluster, node);
             await_equal(cluster);
         }
+    });
+}
+
+#[test]
+fn coordinator_that_cannot_read_is_replaced_until_it_can() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--maxmemory 1mb");
+        let set = |nth| vec![b"SET".to_vec(), format!("cold:{nth}").into(), noise(nth, 10_000)];
+        cluster.client(1).pipeline((0..300).map(set)).expect("replies");
+        await_equal(cluster);
+        cluster.set_reads_failing(1, true);
+        let append = || try_run(cluster, 3, "APPEND cold:0 x");
+        assert_eq!(append().error_code(), Some("TRYAGAIN"));
+        thread::sleep(REPLACED_WITHIN);
+        assert_eq!(append(), Value::Integer(10_001));
+        let assert_named = |cluster: &Cluster| {
+            let problems = run(cluster, 2, "KV.DIAGNOSE").text();
+            assert!(problems.contains("The disk of n1 cannot be read"), "{problems}");
+        };
+        settle();
+        assert_named(cluster);
+        assert_eq!(step_downs(cluster, 1), 1);
+
+        cluster.kill(3);
+        settle();
+        assert_eq!(cluster.client(1).info("persistence", "disk_stepped_down").unwrap(), "0");
+        assert_named(cluster);
+        cluster.set_reads_failing(1, false);
+        cluster.launch(3);
+        assert_eq!(run(cluster, 1, "STRLEN cold:0"), Value::Integer(10_001));
+        await_equal(cluster);
     });
 }
 

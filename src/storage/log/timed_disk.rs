@@ -3,13 +3,15 @@
 //! A call takes a slot, and leaves its start time there until it returns. That time comes from a
 //! clock that only the observer advances. So a call reads no system clock, and a pause of the whole
 //! process is not blamed on the disk.
+//!
+//! A read that fails is kept, so that the observer can repeat it until it succeeds.
 
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use kvorum_membership::disk_stall::DiskSample;
 use kvorum_runtime::if_simulated;
@@ -25,17 +27,32 @@ const FREE: u64 = 0;
 const ACCESS: u64 = 1;
 const SYNC: u64 = 2;
 
+/// A read that has returned an error.
+#[derive(Clone, Debug)]
+struct FailedRead {
+    file: Weak<dyn DiskFile>,
+    offset: u64,
+    len: usize,
+    has_failed_again: bool,
+}
+
 /// The running disk calls of a process.
 #[derive(Debug)]
 pub struct DiskCalls {
     /// The observer's time, shifted by `KIND_BITS`.
     clock: AtomicU64,
     slots: [AtomicU64; SLOTS],
+    /// The first one that no retry has cleared. The lock is never held during a call.
+    failed_read: Mutex<Option<FailedRead>>,
 }
 
 impl DiskCalls {
     const fn new() -> DiskCalls {
-        DiskCalls { clock: AtomicU64::new(0), slots: [const { AtomicU64::new(FREE) }; SLOTS] }
+        DiskCalls {
+            clock: AtomicU64::new(0),
+            slots: [const { AtomicU64::new(FREE) }; SLOTS],
+            failed_read: Mutex::new(None),
+        }
     }
 
     /// The calls of this process.
@@ -49,12 +66,32 @@ impl DiskCalls {
     /// Advances the clock, and returns the ages of the oldest calls.
     pub fn sample(&self, elapsed_ms: u64) -> DiskSample {
         let now_ms = self.clock.fetch_add(elapsed_ms << KIND_BITS, Relaxed) >> KIND_BITS;
-        let mut sample = DiskSample::default();
+        let is_unreadable = self.failed_read().as_ref().is_some_and(|read| read.has_failed_again);
+        let mut sample = DiskSample { is_unreadable, ..DiskSample::default() };
         for call in self.slots.iter().map(|slot| slot.load(Relaxed)).filter(|call| *call != FREE) {
             let oldest = if call & SYNC != 0 { &mut sample.sync_ms } else { &mut sample.access_ms };
             *oldest = now_ms.saturating_sub(call >> KIND_BITS).max(*oldest);
         }
         sample
+    }
+
+    fn failed_read(&self) -> MutexGuard<'_, Option<FailedRead>> {
+        self.failed_read.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a read awaits [`DiskCalls::retry_failed_read`].
+    pub fn has_failed_read(&self) -> bool {
+        self.failed_read().is_some()
+    }
+
+    /// Repeats the failed read, and forgets it if it succeeds or its file is closed. May block.
+    pub fn retry_failed_read(&self) {
+        let Some(read) = self.failed_read().clone() else { return };
+        let fails = |file: Arc<dyn DiskFile>| {
+            self.record(ACCESS, move || file.read_at(read.offset, &mut vec![0; read.len])).is_err()
+        };
+        let has_failed_again = read.file.upgrade().is_some_and(fails);
+        *self.failed_read() = has_failed_again.then_some(FailedRead { has_failed_again, ..read });
     }
 
     #[inline]
@@ -151,6 +188,13 @@ impl TimedFile {
     fn file(&self) -> &dyn DiskFile {
         self.0.as_deref().expect("the file is open")
     }
+
+    #[cold]
+    fn record_failed_read(&self, offset: u64, len: usize) {
+        let Some(file) = self.0.as_ref().map(Arc::downgrade) else { return };
+        let read = FailedRead { file, offset, len, has_failed_again: false };
+        DiskCalls::of_process().failed_read().get_or_insert(read);
+    }
 }
 
 impl Drop for TimedFile {
@@ -167,6 +211,7 @@ impl DiskFile for TimedFile {
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         timed(ACCESS, || self.file().read_at(offset, buffer))
+            .inspect_err(|_| self.record_failed_read(offset, buffer.len()))
     }
 
     fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
@@ -224,7 +269,10 @@ mod tests {
             calls.record(ACCESS, || {
                 calls.sample(100);
                 let sample = calls.record(SYNC, || calls.sample(100));
-                assert_eq!(sample, DiskSample { access_ms: 100, sync_ms: 200 });
+                assert_eq!(
+                    sample,
+                    DiskSample { access_ms: 100, sync_ms: 200, is_unreadable: false }
+                );
             });
         });
         assert_eq!(calls.sample(100), DiskSample::default());

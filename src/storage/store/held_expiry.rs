@@ -14,7 +14,7 @@ use kvorum_value::entry::Entry;
 use super::Store;
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding};
-use super::vnode_read::{first_expiry_of, is_alive, last_written};
+use super::vnode_read::{VnodeRead, first_expiry_of, is_alive, last_written};
 use super::vnode_write::VnodeWrite;
 
 /// The memory that a held key takes besides its frame: its bucket, and its place here.
@@ -94,6 +94,11 @@ fn elapsed_ttl(block: &Block, now: UnixMs) -> Option<UnixMs> {
         Encoding::ColdEntry(stub) => stub.expire_at,
     };
     at.filter(|at| *at <= now)
+}
+
+/// The latest TTL of `key` that has elapsed. A write would remove what it covers.
+pub fn elapsed_ttl_of(keys: &VnodeRead<'_>, key: &[u8]) -> Option<UnixMs> {
+    elapsed_ttl(keys.find(keys.seed.hash_key(key), key)?, keys.now)
 }
 
 /// The approximate bytes of the held keys of `vnode`.

@@ -190,9 +190,9 @@ impl OperationRequest {
 }
 
 /// Writes the error for a cold value that cannot be read.
-fn write_read_error(out: &mut Reply, why: &std::io::Error) {
+fn write_read_error(cluster: &Cluster, out: &mut Reply, why: &std::io::Error) {
     out.bytes.clear();
-    out.error(format!("ERR the value is on disk and cannot be read: {why}"));
+    out.error(cluster.read_error_text(why));
 }
 
 /// Admits the requests that this node coordinates, and collects their R or W responses.
@@ -390,7 +390,7 @@ impl QuorumCoordinator {
         });
         let Some(result) = result.transpose() else { return locked_out() };
         if let Err(why) = &result {
-            write_read_error(&mut out, why);
+            write_read_error(&self.cluster, &mut out, why);
         }
         *reply = ReplyBytes::from_slice(&out.bytes);
         let Ok((missed, seen)) = result else { return Ok(None) };
@@ -534,7 +534,7 @@ impl QuorumCoordinator {
             Ok(_) => {}
             Err(why) => {
                 batch.records.clear();
-                write_read_error(&mut out, &why);
+                write_read_error(&self.cluster, &mut out, &why);
             }
         }
         Some(out)

@@ -68,6 +68,7 @@ fn read_errors(trial: &mut Trial<'_>) -> Result<(), String> {
     let witness = trial.witness();
     trial.attempt(witness, "KV.REPAIR ALL");
     trial.serve(2 * GC_ROUND_S);
+    trial.check_serving()?;
     trial.nodes.testbed.set_reads_failing(victim, false);
     if !trial.is_victim_admitted() {
         trial.restart_victim()?;
