@@ -286,10 +286,10 @@ groups:
         expr: increase(kvorum_expired_keys_unproven_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} deletes expired keys that it cannot check with all members"
+          summary: "{{ $labels.instance }} deletes expired or evictable keys that it cannot check with all members"
           description: >-
-            Such a key is lost even if an unreachable member has extended its TTL. Bring back or remove
-            the members that `kvorum status` names.
+            Such a key is lost even if an unreachable member has extended or removed its TTL. Bring back or
+            remove the members that `kvorum status` names.
 
       - alert: KvorumClockSkewed
         expr: kvorum_clock_skewed == 1

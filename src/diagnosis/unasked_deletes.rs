@@ -1,5 +1,5 @@
 //! Problems with the deletes that no client asks for: members whose settings for them differ, and
-//! expired keys that are deleted without a proof.
+//! keys that are deleted for their TTLs without a proof.
 
 use super::facts::{ClusterFacts, SettingDifference};
 use super::problem::{Problem, ProblemKind, Severity};
@@ -10,9 +10,9 @@ pub(super) fn problems(facts: &ClusterFacts) -> impl Iterator<Item = Problem> {
     let unproven = unproven.map(|(member, report)| {
         let (node, count) = (member.node(), report.unproven_expiries);
         let summary =
-            format!("{node} deletes expired keys that it cannot check with all members: {count}.");
+            format!("{node} deletes expired or evictable keys that it cannot check with all members: {count}.");
         Problem::new(ProblemKind::UnprovenExpiry, Severity::Warning, summary)
-            .effect("Such a key is lost even if one of those members has extended its TTL.")
+            .effect("Such a key is lost even if one of those members has extended or removed its TTL.")
             .advice("Bring back or remove the members that are unreachable or far behind.")
     });
     facts.setting_differences.iter().map(differing_setting).chain(unproven)

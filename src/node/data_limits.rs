@@ -2,6 +2,7 @@
 //! each the limit above which its executor evicts.
 
 mod agreed_settings;
+mod eviction_wait;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,16 +14,21 @@ use kvorum_linear::replica::GroupRoute;
 use kvorum_membership::member_settings::{MemberSettings, higher_limit, is_clearly_lower};
 use kvorum_membership::usage::MemberUsage;
 use kvorum_ring::topology::Topology;
+use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::yield_now;
 use kvorum_storage::store::Store;
 use kvorum_storage::store::eviction::{EvictionLimit, StoreSize};
 
 use super::common::batch::Batch;
 use crate::cluster::Cluster;
+use crate::common::clock;
 use crate::engine::Engine;
+use crate::repair::RepairService;
+use crate::repair::expiry_guard::ExpiryGuard;
 use crate::repair::gc_watermark::GcService;
 use crate::request::Executor;
 use agreed_settings::{AgreedSettings, SettingsInForce};
+use eviction_wait::{DataSample, EvictionWait};
 
 /// Tombstones that cannot be purged without an absent member may take this part of the memory
 /// limit. Then eviction stops: it would only replace the remaining keys by tombstones.
@@ -37,6 +43,8 @@ pub struct DataLimiter {
     cluster: Arc<Cluster>,
     executor: Arc<Executor>,
     gc: Arc<GcService>,
+    expiry: Arc<ExpiryGuard>,
+    eviction_wait: Mutex<Option<EvictionWait>>,
     /// The settings of all members.
     pub settings: AgreedSettings,
     /// Whether the node holds too much, and has no key left that it may evict itself.
@@ -44,12 +52,14 @@ pub struct DataLimiter {
 }
 
 impl DataLimiter {
-    pub(super) fn new(executor: &Arc<Executor>, gc: &Arc<GcService>) -> DataLimiter {
+    pub(super) fn new(executor: &Arc<Executor>, repair: &RepairService) -> DataLimiter {
         DataLimiter {
             engine: executor.engine.clone(),
             cluster: executor.cluster.clone(),
             executor: executor.clone(),
-            gc: gc.clone(),
+            gc: repair.gc.clone(),
+            expiry: repair.expiry.clone(),
+            eviction_wait: Mutex::default(),
             settings: AgreedSettings::new(
                 &executor.engine,
                 &executor.cluster,
@@ -115,6 +125,7 @@ impl DataLimiter {
                 store.track_accesses(None, true);
             }
             self.needs_peer_eviction.store(false, Ordering::Relaxed);
+            *self.eviction_wait.lock() = None;
             return;
         }
 
@@ -135,7 +146,10 @@ impl DataLimiter {
                 .peers()
                 .any(|peer| !self.cluster.routes.reachability(peer).is_linked())
                 || self.gc.tombstone_backlog().is_some());
-        let must_evict = evicts && !is_stalled && (memory > memory_max || log > log_max);
+        let has_excess = memory > memory_max || log > log_max;
+        let depends_on_ttls = evicts && policies.iter().any(|it| it.order(true) != it.order(false));
+        let awaits_proof = self.poll_eviction_wait(depends_on_ttls, has_excess, limits);
+        let must_evict = evicts && !is_stalled && !awaits_proof && has_excess;
         self.needs_peer_eviction.store(must_evict && self.is_out_of_victims(), Ordering::Relaxed);
         let has_order = |order| policies.iter().any(|policy| policy.order(true) == Some(order));
         let (has_lru, has_lfu) = (has_order(EvictionOrder::Lru), has_order(EvictionOrder::Lfu));
@@ -147,8 +161,9 @@ impl DataLimiter {
             let memory = (size.memory + room).saturating_sub(memory_excess);
             let limit = EvictionLimit { memory, spills, log_excess };
             // A group's leader needs its majority anyway.
-            let is_cut_off = Arc::ptr_eq(store, self.engine.store()) && self.is_cut_off();
-            store.set_eviction_limit((evicts && !is_stalled && !is_cut_off).then_some(limit));
+            let is_paused =
+                Arc::ptr_eq(store, self.engine.store()) && (awaits_proof || self.is_cut_off());
+            store.set_eviction_limit((evicts && !is_stalled && !is_paused).then_some(limit));
             let is_many =
                 |excess: usize, all: usize| excess > all / size.keys.max(1) * BACKLOG_KEYS_MIN;
             // Growth of the log shows only here, so at `maxdisk` the batches must pay for all of it.
@@ -163,6 +178,35 @@ impl DataLimiter {
             store.set_over_disk_limit(limits.exceeds_disk(log, paged));
             store.track_accesses((has_lru || has_lfu).then_some(size.keys), !has_lru || has_lfu);
         }
+    }
+
+    /// Whether eviction from the node's own store [waits for a proof](eviction_wait). All policies
+    /// wait together, or the keys of the others would be evicted in place of those with a TTL.
+    fn poll_eviction_wait(
+        &self,
+        depends_on_ttls: bool,
+        has_excess: bool,
+        limits: DataLimits,
+    ) -> bool {
+        if !(depends_on_ttls && self.expiry.may_miss_ttl_changes()) {
+            *self.eviction_wait.lock() = None;
+            return false;
+        }
+        let (store, now) = (&self.engine.store, self.cluster.monotonic_now());
+        let data = DataSample {
+            size: store.stored(|_| true),
+            has_excess,
+            is_full: self.expiry.is_near_maxdisk(limits.disk) || !store.has_capacity(clock::now()),
+            evicted: self.executor.metrics.evicted_keys.value(),
+        };
+        let mut wait = self.eviction_wait.lock();
+        let wait = wait.get_or_insert_with(|| EvictionWait::new(now, data));
+        let must_wait = wait.on_sample(data);
+        let unproven = wait.take_unproven(now, data);
+        if unproven > 0 {
+            self.expiry.record_unproven(unproven);
+        }
+        must_wait
     }
 
     /// Evicts for the peers that ask for it. Groups do so in their own tasks, which may be idle.

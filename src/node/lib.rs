@@ -185,7 +185,7 @@ impl Node {
         let linear = Arc::new(linear::LinearService::new(&executor, options.clone()));
         linear.prepare(&cluster.topology());
         let regions = regions::RegionService::new(&executor, &repair);
-        let limiter = Arc::new(DataLimiter::new(&executor, &repair.gc));
+        let limiter = Arc::new(DataLimiter::new(&executor, &repair));
         let topology =
             TopologyService::new(&executor, &linear, &repair, &regions, &limiter, options);
         Arc::new(Node {

@@ -231,13 +231,17 @@ impl Cluster {
 
     /// Whether another replica of `vnode` may have transactions that no stream brings here in order.
     fn may_miss_txns(&self, vnode: VnodeId) -> bool {
-        let (unsettled, routes) = (&self.unsettled, &self.routes);
-        // It may still coordinate for the others, whose exchanges then bring its writes.
-        let is_unlinked = |member| !routes.reachability(member).is_linked();
+        let unsettled = &self.unsettled;
         unsettled.is_under_repair.load(Ordering::Acquire)
             || unsettled.writers.is_out_of_order()
             || unsettled.contains(vnode)
-            || routes.keepers(vnode).any(is_unlinked)
+            || self.has_unlinked_replica(vnode)
+    }
+
+    /// Whether a replica of `vnode` has no link to this node. It may still coordinate for the others,
+    /// and then only their exchanges bring its writes.
+    pub(crate) fn has_unlinked_replica(&self, vnode: VnodeId) -> bool {
+        self.routes.keepers(vnode).any(|member| !self.routes.reachability(member).is_linked())
     }
 
     /// The flags of a quorum round's checks in `vnode`. Only a coordinator runs transactions, and no

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
+use tokio::sync::oneshot;
 
 use kvorum_base::hash::Digest;
 use kvorum_base::id::{MemberIndex, VnodeId};
@@ -68,6 +69,8 @@ pub(crate) enum ReplyTo {
     Publishing { messages: Vec<PendingMessage>, by_peer: bool, reply_to: Box<ReplyTo> },
     /// A blocking request, which blocks again if it finds nothing.
     Blocked { blocked: Arc<BlockedClients>, id: WaiterId },
+    /// A task of this node, which needs only the status.
+    Task(oneshot::Sender<FwdStatus>),
 }
 
 /// A position in a connection's reply queue.
@@ -601,6 +604,7 @@ impl Batch {
                 }
                 self.complete(*reply_to, status, reply);
             }
+            ReplyTo::Task(waiting) => _ = waiting.send(status),
             ReplyTo::Blocked { blocked, id } => {
                 if let Some((reply_to, reply)) = blocked.on_attempt_done(id, status, reply) {
                     self.complete(reply_to, status, reply);

@@ -50,6 +50,9 @@ const RECALL_DELAY_MS_MAX: u64 = 3_000;
 /// Within this part of `maxdisk` from that limit, no expired key waits.
 const DISK_MARGIN_DIVISOR: u64 = 8;
 
+/// Eviction by a TTL needs a proof of at most this age, which other regions can supply too.
+const PROOF_AGE_MS_MAX: u64 = 3_000;
+
 /// The deadlines up to which the coordinator of a vnode may delete.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ExpiryHorizon {
@@ -272,6 +275,23 @@ impl ExpiryGuard {
         ExpiryHorizon { proven, quorum: quorum.clamp(proven, now) }
     }
 
+    /// Whether another coordinator may have removed a TTL that this node still sees. If one may
+    /// exist, this asks the peers for a proof.
+    pub(crate) fn may_miss_ttl_changes(&self) -> bool {
+        let (cluster, now) = (&self.cluster, clock::now());
+        let is_in_doubt = |&vnode: &VnodeId| {
+            (cluster.has_unlinked_replica(vnode) || cluster.unsettled.contains(vnode))
+                && cluster.routes.is_serving(vnode, cluster.routes.me())
+                && !self.executor.groups.contains(vnode)
+        };
+        // Also those that it does not coordinate: it may take them over before the next call.
+        let mut vnodes = cluster.replica_vnodes().filter(is_in_doubt).peekable();
+        if vnodes.peek().is_some() {
+            self.request_proof();
+        }
+        vnodes.any(|vnode| self.horizon(vnode, now).proven.0 + PROOF_AGE_MS_MAX < now.0)
+    }
+
     /// What this node has of the writes to `vnode` that `member` has made or acknowledged.
     fn evidence_of(&self, member: MemberIndex, vnode: VnodeId, now: UnixMs) -> PeerEvidence {
         let (routes, replication) = (&self.cluster.routes, &self.executor.replication);
@@ -330,20 +350,24 @@ impl ExpiryGuard {
         let recalled_until = expiries_recalled_until(&engine.store, engine.vnodes(), clock::now());
         let is_full = clock::now().0.saturating_sub(recalled_until.0) > RECALL_DELAY_MS_MAX
             && engine.store.stored(|_| true) > data_size + waiting_allowance(data_size, None)
-            || limits.disk > 0
-                && engine.disk_claim() > limits.disk - limits.disk / DISK_MARGIN_DIVISOR;
+            || self.is_near_maxdisk(limits.disk);
         let set = [limits.memory, limits.disk / disk_claim(1, 0)].into_iter().filter(|it| *it > 0);
         if is_full { Some(0) } else { set.min() }
     }
 
-    /// Records that `count` keys are deleted without a proof.
-    pub(super) fn record_unproven(&self, count: u64) {
+    /// Whether the data leaves no room below `maxdisk` for keys that wait.
+    pub(crate) fn is_near_maxdisk(&self, maxdisk: u64) -> bool {
+        maxdisk > 0 && self.executor.engine.disk_claim() > maxdisk - maxdisk / DISK_MARGIN_DIVISOR
+    }
+
+    /// Records that `count` keys are deleted or evicted without a proof.
+    pub(crate) fn record_unproven(&self, count: u64) {
         self.executor.metrics.expired_keys_unproven.add(count);
         let earlier = self.recently_unproven();
         if earlier == 0 {
             warn!(
-                "too many expired keys wait for unreachable members; deleting the newest, even if \
-                 those members have extended their TTLs"
+                "too many expired or evictable keys wait for unreachable members; deleting some, \
+                 even if those members have extended or removed their TTLs"
             );
         }
         self.wait.lock().unproven = Some((earlier + count, Instant::now()));

@@ -16,6 +16,7 @@ mod deadline;
 mod deferred;
 mod early_reply;
 mod eviction;
+mod expiry_check;
 pub mod explain;
 pub mod fan_out;
 mod flush;

@@ -1,5 +1,6 @@
 //! Parked requests, which wait for cold values on disk, for backpressure to ease
-//! ([`crate::replication::backpressure`]), or for a blocking thread ([`super::offload`]).
+//! ([`crate::replication::backpressure`]), for a blocking thread ([`super::offload`]), or for an
+//! [expiry check](super::expiry_check).
 //!
 //! A command that touches a cold value has no effect (see [`kvorum_value::view::ColdMisses`]): the
 //! node loads the value and runs it again. A value in the page cache is loaded at once. Otherwise
@@ -49,6 +50,7 @@ use kvorum_value::mutation::Mutation;
 
 use super::Executor;
 use super::admission::{refuse, reply_refused};
+use super::expiry_check::{ExpiryCheck, UNCHECKED_ERROR, needs_check};
 use super::router::Router;
 use super::scheduler::Scheduler;
 use super::txn::busy_script::{BusyStatus, POLL_INTERVAL, is_script};
@@ -74,6 +76,7 @@ struct ParkedRequest {
     busy_error: Mutex<Option<&'static str>>,
     /// Its wait for a locked slot counts from here, or each request in a queue would wait in turn.
     parked_at: MonotonicMs,
+    expiry_check: Mutex<ExpiryCheck>,
     pub(crate) reply_to: Mutex<Option<ReplyTo>>,
 }
 
@@ -202,7 +205,9 @@ impl Scheduler {
         let VnodeRequest { request, vnode } = task;
         let (requester, writes) = (batch.origin, request.writes());
         let must_wait = || {
-            !self.local.role.is_group() && self.coordinator.must_throttle_write(request, vnode)
+            !self.local.role.is_group()
+                && (self.coordinator.must_throttle_write(request, vnode)
+                    || needs_check(&self.coordinator, task, batch.now))
                 || self.local.should_offload(request, vnode)
         };
         let should_offload = || requester.is_some() && self.local.scripting.may_take_long(request);
@@ -257,6 +262,7 @@ impl Scheduler {
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
             parked_at: batch.monotonic,
+            expiry_check: Mutex::default(),
             reply_to: Mutex::new(Some(reply_to)),
         });
         if self.local.parked.enqueue(&parked) {
@@ -334,6 +340,20 @@ impl Scheduler {
             DeferredRequest { request: parked.request.clone(), reply_to, routing_deadline };
         if let Some(busy) = *parked.busy_error.lock() {
             return refuse(batch, &parked.request, deferred.reply_to, busy);
+        }
+        let mut check = std::mem::take(&mut *parked.expiry_check.lock());
+        if check.has_failed {
+            self.coordinator.metrics.tryagain.bump();
+            let error = error_reply(UNCHECKED_ERROR);
+            return batch.complete(deferred.reply_to, FwdStatus::NotRun, error);
+        }
+        let begin_check = |request: &Request<'_>| {
+            check.begin(&self.coordinator, batch, VnodeRequest { request, vnode: parked.vnode })
+        };
+        if !self.local.role.is_group() && parked.request.with(begin_check) {
+            *parked.expiry_check.lock() = check;
+            *parked.reply_to.lock() = Some(deferred.reply_to);
+            return;
         }
         let mut cold = std::mem::take(&mut *parked.cold_keys.lock());
         // A value may be spilled again, or the command may need further keys.
@@ -475,12 +495,17 @@ impl Scheduler {
             self.replication.count_deferred(requester, false);
             // The next request runs even if this one fails to commit.
             let _ = node.commit_batch_blocking(&mut batch);
-            // It has found a slot or vnode locked, and stays first for its keys.
+            // It has begun a check or found a slot or vnode locked, and stays first for its keys.
             if parked.reply_to.lock().is_some()
                 && let Some(this) = self.this.upgrade()
             {
                 spawn(async move {
-                    sleep(Duration::from_millis(LOCKED_PAUSE_MS)).await;
+                    let mut check = std::mem::take(&mut *parked.expiry_check.lock());
+                    match check.is_running() {
+                        true => check.finish().await,
+                        false => sleep(Duration::from_millis(LOCKED_PAUSE_MS)).await,
+                    }
+                    *parked.expiry_check.lock() = check;
                     this.spawn_resume(parked);
                 });
                 continue;

@@ -17,6 +17,7 @@ use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_resp::reply::Reply;
 
 use super::admitted::{AdmittedRequest, RequestForm};
+use super::expiry_check::may_have_expired;
 use super::router::Router;
 
 /// The admission of a request, which also holds for the next few that it [covers](Permit::covers).
@@ -24,7 +25,11 @@ use super::router::Router;
 pub(super) struct Permit {
     /// The first and last vnode that have the same coordinator and replicas.
     vnodes: (VnodeId, VnodeId),
+    /// The version of the routes under which it holds for all keys. If there is none, `u64::MAX`.
     routes_version: u64,
+    /// Instead, the version under which it holds for keys that need no
+    /// [expiry check](super::expiry_check). A separate field costs the common case nothing.
+    unexpired_version: Option<u64>,
     quorum_override: QuorumOverride,
     pub(super) quorum: Quorum,
     /// How many nodes must have a write before it is acknowledged, and the contract's W.
@@ -130,13 +135,15 @@ impl Permit {
             && (routes.members() == 1 || routes.common_replica_set().is_some());
         let needs_precheck = plan.needs_quorum_round(writes);
         let can_precheck = writes && is_ring_wide && plan.needs_one_peer();
+        let checks_expiry = writes && !plan.effective.strict && cluster.has_unlinked_replica(vnode);
         (plan.fallbacks.is_empty() && (!needs_precheck || can_precheck)).then(|| Permit {
             vnodes: if is_ring_wide {
                 (VnodeId(0), VnodeId(routes.main_vnodes() - 1))
             } else {
                 (vnode, vnode)
             },
-            routes_version,
+            routes_version: if checks_expiry { u64::MAX } else { routes_version },
+            unexpired_version: checks_expiry.then_some(routes_version),
             quorum_override: request.quorum_override,
             quorum: cluster.quorum_for(request),
             w: (plan.effective.w, plan.contract_w),
@@ -161,13 +168,22 @@ impl Permit {
                 && !router.handover.has_queued_requests(vnode)
                 && !cluster.unsettled.contains(vnode)
         };
-        self.routes_version == cluster.routes.version()
+        (self.routes_version == cluster.routes.version()
+            || self.covers_unexpired(router, keys, now))
             && self.quorum_override == request.quorum_override
             && (self.allows_growth || !grows)
             && router.local.parked.is_idle()
             && keys.iter().all(has_vnode)
             && (!cluster.has_keyspaces() || self.has_contracts(router, keys))
             && has_room(engine, request, keys, now)
+    }
+
+    #[cold]
+    fn covers_unexpired(&self, router: &Router, keys: &[LocatedKey<'_>], now: UnixMs) -> bool {
+        self.unexpired_version == Some(router.cluster.routes.version())
+            && !keys
+                .iter()
+                .any(|one| may_have_expired(&router.coordinator, (one.vnode, one.key), now))
     }
 
     #[cold]

@@ -1,8 +1,8 @@
-//! No node deletes an expired key whose TTL others may have extended, and such keys stay bounded.
+//! No node deletes, overwrites or evicts a key whose TTL others may have extended, and such keys stay bounded.
 
 use std::time::Duration;
 
-use crate::platform::thread;
+use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
@@ -101,6 +101,109 @@ fn region_deletes_no_key_that_another_has_extended() {
     simulate(|| check_extensions_survive(&two_regions(), &[1, 2, 3], &[4, 5, 6]));
 }
 
+/// Cuts only the link between n1 and n2, so that both coordinate, and has n2 remove TTLs.
+fn persist_behind_cut_link(cluster: &Cluster, keys: &[&str]) {
+    await_equal(cluster);
+    cluster.partition(&[1], &[2]);
+    settle();
+    // The exchanges of the failover are over, so n1 learns nothing more.
+    settle();
+    keys.iter().for_each(|key| run_each(cluster, 2, 0..KEYS, &format!("PERSIST {key}:#")));
+}
+
+#[test]
+fn write_to_a_key_that_looks_expired_keeps_what_another_coordinator_has_extended() {
+    const KINDS: [&str; 4] = ["plain", "multi", "script", "pipeline"];
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let (cluster, began) = (&start(3, level, ""), Instant::now());
+            for kind in KINDS.into_iter().chain(["gone"]) {
+                run_each(cluster, 1, 0..KEYS, &format!("RPUSH {kind}:# 0"));
+                run_each(cluster, 1, 0..KEYS, &format!("EXPIRE {kind}:# 30"));
+            }
+            persist_behind_cut_link(cluster, &KINDS);
+            thread::sleep(PAST_EXPIRY.saturating_sub(began.elapsed()));
+            let mut client = cluster.client(1);
+            for nth in 0..KEYS {
+                let commands = [
+                    "RPUSH plain:# 1",
+                    "MULTI",
+                    "RPUSH multi:# 1",
+                    "EXEC",
+                    "RPUSH gone:# 1",
+                    "EVAL return(redis.call('RPUSH',KEYS[1],1)) 1 script:#",
+                    "RPUSH pipeline:# 1",
+                    "RPUSH pipeline:# 2",
+                    "RPUSH pipeline:# 3",
+                ];
+                let commands = commands.map(|words| words.replace('#', &nth.to_string()));
+                let replies = client.pipeline(commands.iter().map(|it| it.split(' ').collect()));
+                let [one, two, three, four] = [1, 2, 3, 4].map(Value::Integer);
+                let exec = Value::Array(vec![two.clone()]);
+                let replies = replies.expect("replies");
+                assert_eq!(replies[0], two);
+                assert_eq!(replies[3..], [exec, one, two.clone(), two, three, four]);
+            }
+            cluster.heal();
+            settle();
+            await_equal(cluster);
+            for kind in KINDS {
+                assert_eq!(run(cluster, 2, &format!("LINDEX {kind}:0 0")), Value::bulk("0"));
+            }
+        }
+    });
+}
+
+const VOLATILE_CACHE: &str = "--maxmemory 1mb --maxmemory-policy volatile-lru";
+
+/// Writes evictable values of 10 kB through n1, ten a second.
+fn write_volatile(cluster: &Cluster, numbers: std::ops::Range<u64>) {
+    let mut client = cluster.client(1);
+    for nth in numbers {
+        let key = format!("page:{nth}").into();
+        let set = [b"SET".to_vec(), key, noise(nth, 10_000), b"EX".into(), b"9000".into()];
+        assert_eq!(client.call(&set).expect("a reply"), Value::ok());
+        thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn coordinator_evicts_no_key_whose_ttl_another_has_removed() {
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let cluster = &start(3, level, VOLATILE_CACHE);
+            run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 9000");
+            persist_behind_cut_link(cluster, &["kept"]);
+            write_volatile(cluster, 0..150);
+            cluster.heal();
+            settle();
+            await_equal(cluster);
+            assert!(info_field(cluster, 1, "evicted_keys") > 0);
+            for nth in 0..KEYS {
+                assert_eq!(run(cluster, 2, &format!("GET kept:{nth}")), Value::bulk("v"));
+            }
+        }
+    });
+}
+
+#[test]
+fn volatile_cache_stays_bounded_with_or_without_a_proof() {
+    simulate(|| {
+        for (is_member_down, keys_max) in [(true, 105), (false, 230)] {
+            let cluster = &mut start(3, EVENTUAL, VOLATILE_CACHE);
+            write_volatile(cluster, 0..120);
+            match is_member_down {
+                true => cluster.kill(3),
+                false => cluster.partition(&[1], &[2]),
+            }
+            write_volatile(cluster, 120..420);
+            let keys = 420 - info_field(cluster, 1, "evicted_keys");
+            assert!(keys <= keys_max, "{keys} keys");
+            assert_eq!(info_field(cluster, 1, "expired_keys_unproven") == 0, is_member_down);
+        }
+    });
+}
+
 /// Writes 100 keys a second that live for one, for three minutes, and returns the most that any of
 /// `nodes` has stored. Each takes about 500 bytes, so about 2,000 may wait for a proof.
 fn most_stored_under_load(cluster: &Cluster, nodes: &[usize]) -> usize {
@@ -143,7 +246,7 @@ fn check_bounded_without_a_proof(cluster: &Cluster, near: &[usize], away: &[usiz
     assert!((2_500..5_000).contains(&most), "{most} keys");
     assert!(info_field(cluster, 1, "expired_keys_unproven") > 10_000);
     let problems = run(cluster, 2, "KV.DIAGNOSE").text();
-    assert!(problems.contains("n1 deletes expired keys"), "{problems}");
+    assert!(problems.contains("n1 deletes expired or evictable keys"), "{problems}");
     cluster.heal();
     settle();
     await_equal(cluster);

@@ -459,7 +459,9 @@ impl QuorumCoordinator {
                     self.key_queues.finish_turn(batch, slab_key, operation);
                 }
                 Effect::Reply => {
-                    batch.events.emit_misses(&std::mem::take(&mut operation.absent));
+                    if !matches!(operation.reply_to, Some(ReplyTo::Task(_))) {
+                        batch.events.emit_misses(&std::mem::take(&mut operation.absent));
+                    }
                     let mut reply = std::mem::take(&mut operation.reply);
                     if let Some(same) = operation.machine.matching_replicas() {
                         self.append_matching_nodes(
