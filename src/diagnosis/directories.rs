@@ -34,8 +34,8 @@ fn foreign_directory(facts: &ClusterFacts, node: NodeId) -> Problem {
         .stopping(outages_without(facts, &[node].into()))
         .advice("If the other nodes run without their volumes, start them on those.")
         .step(
-            "If the directory is of another cluster, stop the node, and start it on its own or an \
-             empty one:",
+            "If the directory is of another cluster or of a clone, stop the node, and start it on \
+             its own or an empty one:",
             [facts.start_command(node)],
         )
         .step(

@@ -7,9 +7,12 @@
 //!
 //! ```text
 //!  an empty directory                          links with any, and takes its ids
-//!  n1 and n2 ran empty, and have not met n3    link with n3 once, whatever it has
+//!  n1 and n2 ran empty, and have not met n3    link with n3 once, when it has heard both
 //!  all have met, and n3 returns with others    stays apart, until an operator merges it
 //! ```
+//!
+//! One node cannot show that two have lost their disks: its directory may be of a test cluster that
+//! never ran n3. Directories with a common id stay apart if they have [diverged](super::divergence).
 //!
 //! A directory of an earlier release has no id that its peers know. It is foreign if it
 //! has another [fork](super::lineage). Every cluster begins with one.
@@ -24,6 +27,7 @@ use kvorum_base::id::NodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
+use super::divergence::StartClaim;
 use super::lineage::Lineage;
 
 /// Each replaced disk adds an id. The oldest are kept, since every copy of a directory has those.
@@ -112,7 +116,7 @@ impl History {
     }
 }
 
-/// What a node says about its directory.
+/// What a node says to one peer about its directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryClaim {
     /// The node.
@@ -121,6 +125,8 @@ pub struct HistoryClaim {
     pub lineage: Lineage,
     /// Its history.
     pub history: History,
+    /// Its starts, and the one that it remembers of the peer.
+    pub starts: StartClaim,
 }
 
 impl HistoryClaim {
@@ -129,17 +135,37 @@ impl HistoryClaim {
             || self.history.is_established() && self.history.unmet.contains(&other.node)
     }
 
+    /// Whether this node has met another directory of the member that sends `other`, which has run
+    /// with other nodes since. One that has only run alone may have lost its disk and its members.
+    fn expects_other_directory(&self, other: &HistoryClaim) -> bool {
+        self.history.is_established()
+            && !self.awaits(other)
+            && self.starts.has_met_receiver()
+            && other.history.ids.len() > 1
+    }
+
+    /// Whether this claim and `second` to the node `receiver` show that their senders began anew
+    /// together, and have yet to meet it.
+    pub fn is_new_cluster_with(&self, second: &HistoryClaim, receiver: NodeId) -> bool {
+        self.node != second.node
+            && self.history.is_shared_with(&second.history)
+            && [self, second].iter().all(|it| it.history.unmet.contains(&receiver))
+    }
+
     /// Whether the two nodes must stay apart.
     pub fn is_foreign_to(&self, other: &HistoryClaim) -> bool {
+        if self.history.is_shared_with(&other.history) {
+            return self.starts.has_diverged_from(&other.starts);
+        }
         let are_ids_known = self.history.is_established() && other.history.is_established();
-        let is_first_meeting = self.awaits(other) || other.awaits(self);
-        !self.history.is_shared_with(&other.history)
-            && !is_first_meeting
-            && (are_ids_known || self.lineage.is_rival_of(&other.lineage))
+        let is_first_meeting = self.awaits(other) && !other.expects_other_directory(self)
+            || other.awaits(self) && !self.expects_other_directory(other);
+        (are_ids_known || self.lineage.is_rival_of(&other.lineage)) && !is_first_meeting
     }
 
     /// Appends the wire format:
-    /// `node u16 │ lineage │ stage u8 │ count u8 │ { id u64 } … │ count u8 │ { unmet node u16 } …`.
+    /// `node u16 │ lineage │ stage u8 │ count u8 │ { id u64 } … │ count u8 │ { unmet node u16 } …
+    /// │ starts`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let History { stage, ids, unmet } = &self.history;
         out.put_u16(self.node.0);
@@ -149,6 +175,7 @@ impl HistoryClaim {
         ids.iter().for_each(|&id| out.put_u64(id));
         out.put_u8(unmet.len().min(UNMET_MAX) as u8);
         unmet.iter().take(UNMET_MAX).for_each(|node| out.put_u16(node.0));
+        self.starts.encode(out);
     }
 
     /// Decodes the wire format.
@@ -162,7 +189,8 @@ impl HistoryClaim {
         let unmet = (0..at.u8()?).map(|_| at.u16().map(NodeId)).collect::<Result<_, _>>()?;
         let stage = stage.filter(|_| (1..=IDS_MAX).contains(&ids.len()));
         let stage = stage.ok_or(WireError::Malformed("history"))?;
-        Ok(HistoryClaim { node, lineage, history: History { stage, ids, unmet } })
+        let starts = StartClaim::decode(at)?;
+        Ok(HistoryClaim { node, lineage, history: History { stage, ids, unmet }, starts })
     }
 }
 
@@ -170,12 +198,15 @@ impl HistoryClaim {
 mod tests {
     use super::HistoryStage::{New, Upgraded};
     use super::*;
+    use crate::divergence::ReportTrust;
+    use crate::divergence::tests::claim;
 
     /// A directory of `node` in a cluster of `size`, created at the second `time`.
     fn directory(stage: HistoryStage, node: u16, size: u16, time: u64) -> HistoryClaim {
         let peers = (1..=size).filter(|peer| *peer != node).map(NodeId).collect();
         let history = History::begin(stage, peers, UnixMs(time * 1_000), node.into());
-        HistoryClaim { node: NodeId(node), lineage: Lineage::default(), history }
+        let starts = StartClaim::default();
+        HistoryClaim { node: NodeId(node), lineage: Lineage::default(), history, starts }
     }
 
     /// The handshake, and the claims that follow it.
@@ -216,9 +247,20 @@ mod tests {
             link(&mut n1, &mut n3);
             link(&mut n2, &mut n4);
         }
+    }
+
+    #[test]
+    fn node_that_has_met_a_member_links_with_its_new_cluster_only_on_the_word_of_two() {
         let [mut n1, mut n2] = [1, 2].map(|node| directory(New, node, 3, 2));
         link(&mut n1, &mut n2);
-        link(&mut n1, &mut cluster(1)[2]);
+        let [_, old_n2, mut n3] = cluster(1);
+        n3.starts = claim(&[30], (1, 10), ReportTrust::Unchecked);
+        assert!(n1.is_foreign_to(&n3) && n3.is_foreign_to(&n1));
+        assert!(!n3.is_foreign_to(&directory(New, 1, 3, 3)), "it is empty");
+        let is_shown_by = |second| n1.is_new_cluster_with(second, n3.node);
+        assert_eq!([&n1, &old_n2, &n2].map(is_shown_by), [false, false, true]);
+        n3.history.unmet.insert(n1.node);
+        link(&mut n1, &mut n3);
     }
 
     #[test]
@@ -255,7 +297,8 @@ mod tests {
 
     #[test]
     fn claim_round_trips_and_a_truncated_one_is_rejected() {
-        let (claim, mut bytes) = (directory(New, 1, 3, 1), Vec::new());
+        let starts = claim(&[1, 2], (3, 4), ReportTrust::Merged);
+        let (claim, mut bytes) = (HistoryClaim { starts, ..directory(New, 1, 3, 1) }, Vec::new());
         claim.encode(&mut bytes);
         let decode = |bytes| HistoryClaim::decode(&mut Cursor::new(bytes));
         assert_eq!(decode(&bytes), Ok(claim));

@@ -7,10 +7,12 @@
 //! Suspicion affects routing, never ownership. [`incarnation`] detects nodes that have lost their
 //! data directory, [`lineage`] and [`resume_points`] those that return with a lost one, and
 //! [`usage`] those that are running out of memory or disk. [`disk_stall`] decides when this node
-//! steps down because its disk hangs. [`history`] tells the directory of another cluster.
+//! steps down because its disk hangs. [`history`] tells the directory of another cluster, and
+//! [`divergence`] that of a clone.
 
 mod clock_skew;
 pub mod disk_stall;
+pub mod divergence;
 pub mod gossip;
 pub mod heartbeat;
 pub mod history;

@@ -81,6 +81,11 @@ impl ResumePoints {
         trim(points);
     }
 
+    /// Whether a start with this nonce is known.
+    pub fn has_start(&self, nonce: u64) -> bool {
+        self.by_node.values().flatten().any(|point| point.nonce == nonce)
+    }
+
     /// Adds a peer's points. Returns the nodes of which any was new.
     pub fn merge(&mut self, theirs: &ResumePoints) -> Vec<NodeId> {
         let has_news = |node: &NodeId| theirs.missed_by(self, *node).next().is_some();

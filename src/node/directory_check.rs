@@ -155,7 +155,7 @@ impl DirectoryCheck {
     fn send_history(&self, peer: MemberIndex) {
         if self.replication.supports(peer, Capability::Histories) {
             let mut body = Vec::new();
-            self.cluster.histories.own_claim().encode(&mut body);
+            self.cluster.histories.claim_to(self.cluster.routes.node(peer)).encode(&mut body);
             self.send(peer, &Message::History { body: &body });
         }
     }
@@ -325,6 +325,8 @@ impl DirectoryCheck {
         if !are_all_linked {
             return;
         }
+        let peers = self.cluster.peers().map(|peer| self.cluster.routes.node(peer));
+        self.cluster.histories.on_all_linked(peers);
         if state.is_complete() {
             self.engine.store.set_actor(self.checked_actor());
         }

@@ -126,8 +126,7 @@ impl PeerHandler for NodePeerHandler {
     /// recorded for it has lost its state.
     fn handshake_payload(&self, to: NodeId) -> Vec<u8> {
         let node = &self.node;
-        let (peer, keyspaces) = (node.cluster.routes.index(to), node.linear.keyspace_summary());
-        node.replication.handshake_for(peer, &node.engine, keyspaces).encode()
+        node.replication.handshake_for(to, &node.engine, node.linear.keyspace_summary()).encode()
     }
 
     fn on_link_up(
@@ -488,7 +487,9 @@ impl Node {
                 node,
                 *incarnation,
                 known_incarnations,
-            )
+            )?;
+            self.cluster.histories.on_peer_recorded();
+            std::io::Result::Ok(())
         };
         // This may write to disk, so move the runtime's other tasks to another thread.
         if let Err(why) = block_in_place(persist) {

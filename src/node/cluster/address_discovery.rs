@@ -167,7 +167,7 @@ impl Cluster {
         }
         let found_at = at.and_then(|at| at.parse().ok());
         let (epoch, lists_receiver) = (topology.epoch(), topology.member(to).is_some());
-        let history = Some(self.histories.own_claim());
+        let history = Some(self.histories.claim_to(to));
         GossipHello { epoch, lists_receiver, own, found_at, moved, history }
     }
 

@@ -236,6 +236,7 @@ impl Cluster {
         let conflict = other_fork.and_then(|_| {
             keyspaces().conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
         });
+        self.histories.on_handshake(handshake.history.as_ref());
         let is_foreign = self.histories.on_claim(node, handshake.history.as_ref());
         let (mismatch, conflict) = match conflict {
             _ if is_foreign => (PeerMismatch::History, Some(describe_foreign(me, node))),

@@ -1,5 +1,6 @@
 //! Keeps this node apart from peers whose data directories share no
-//! [history](kvorum_membership::history) with its own. Such a peer gets no link, and its gossip is
+//! [history](kvorum_membership::history) with its own, or have
+//! [diverged](kvorum_membership::divergence) from it. Such a peer gets no link, and its gossip is
 //! ignored, so it counts as down.
 //!
 //! Invariant: the lock is never held while the disk is written, because the gossip thread takes it.
@@ -9,7 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::id::NodeId;
+use kvorum_membership::divergence::{ReportTrust, StartClaim};
 use kvorum_membership::history::{History, HistoryClaim, HistoryStage};
+use kvorum_membership::incarnation::{IncarnationTable, StartHistory};
+use kvorum_membership::lineage::Lineage;
 use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_runtime::lock::{Mutex, MutexGuard};
 use kvorum_runtime::time::Instant;
@@ -30,15 +34,52 @@ pub(crate) struct HistoryCheck {
 
 #[derive(Debug)]
 struct KnownClaims {
-    own: HistoryClaim,
+    node: NodeId,
+    history: History,
+    /// Copies of the node state.
+    lineage: Lineage,
+    starts: StartHistory,
+    met: IncarnationTable,
+    /// How this process takes each member's report of a start that it never had.
+    trust: BTreeMap<NodeId, ReportTrust>,
+    /// Whether a member is merging this directory. That ends once all members are linked.
+    is_merged: bool,
     /// Each with the time at which its node was last heard. No verdict is stored, since this
     /// node's history may grow.
     others: BTreeMap<NodeId, (HistoryClaim, Instant)>,
 }
 
 impl KnownClaims {
+    fn claim_to(&self, peer: NodeId) -> HistoryClaim {
+        let trust = match self.is_merged {
+            true => ReportTrust::Merged,
+            false => self.trust.get(&peer).copied().unwrap_or_default(),
+        };
+        let starts = StartClaim::new(&self.starts, self.met.get(peer), trust);
+        HistoryClaim {
+            node: self.node,
+            lineage: self.lineage,
+            history: self.history.clone(),
+            starts,
+        }
+    }
+
+    fn rejects(&self, claim: &HistoryClaim) -> bool {
+        self.claim_to(claim.node).is_foreign_to(claim)
+    }
+
     fn is_foreign(&self, node: NodeId) -> bool {
-        self.others.get(&node).is_some_and(|(claim, _)| self.own.is_foreign_to(claim))
+        self.others.get(&node).is_some_and(|(claim, _)| self.rejects(claim))
+    }
+
+    /// Expects a first meeting with the sender of `claim`, if a second node has begun anew with it.
+    fn await_new_cluster(&mut self, claim: &HistoryClaim) {
+        let heard = self.others.values().filter(|(_, heard_at)| heard_at.elapsed() < SILENCE_MAX);
+        let seconds = heard.filter(|(second, _)| {
+            claim.is_new_cluster_with(second, self.node) && self.rejects(claim)
+        });
+        let nodes = Vec::from_iter(seconds.flat_map(|(second, _)| [claim.node, second.node]));
+        self.history.unmet.extend(nodes);
     }
 
     fn record(&mut self, node: NodeId, claim: Option<&HistoryClaim>) {
@@ -70,33 +111,62 @@ impl HistoryCheck {
             if node_state.is_resumed() { HistoryStage::Upgraded } else { HistoryStage::New };
         let peers = members.iter().copied().filter(|member| *member != node).collect();
         let history = node_state.directory().history.unwrap_or_else(|| begin_history(stage, peers));
-        let own = HistoryClaim { node, lineage: node_state.lineage(), history };
-        let claims = Mutex::new(KnownClaims { own, others: BTreeMap::new() });
+        let claims = Mutex::new(KnownClaims {
+            node,
+            history,
+            lineage: node_state.lineage(),
+            starts: node_state.starts(),
+            met: node_state.peer_incarnations(),
+            trust: BTreeMap::new(),
+            is_merged: false,
+            others: BTreeMap::new(),
+        });
         HistoryCheck { node_state: node_state.clone(), claims }
     }
 
     fn lock(&self) -> MutexGuard<'_, KnownClaims> {
-        let lineage = self.node_state.lineage();
+        let (lineage, starts) = (self.node_state.lineage(), self.node_state.starts());
         let mut claims = self.claims.lock();
-        claims.own.lineage = lineage;
+        (claims.lineage, claims.starts) = (lineage, starts);
         claims
     }
 
     /// Begins a new history, for a directory that has nothing of its earlier one.
     pub(crate) fn begin_again(&self, peers: BTreeSet<NodeId>) {
-        self.lock().own.history = begin_history(HistoryStage::New, peers);
+        self.lock().history = begin_history(HistoryStage::New, peers);
     }
 
-    /// What this node says about its directory.
-    pub(crate) fn own_claim(&self) -> HistoryClaim {
-        self.lock().own.clone()
+    /// What this node says to `peer` about its directory.
+    pub(crate) fn claim_to(&self, peer: NodeId) -> HistoryClaim {
+        self.lock().claim_to(peer)
+    }
+
+    /// Takes the peers' incarnations after they have changed. Reading them may wait for the disk.
+    pub(crate) fn on_peer_recorded(&self) {
+        let met = self.node_state.peer_incarnations();
+        self.lock().met = met;
+    }
+
+    /// Handles a handshake. If its sender merges this directory, the others must too.
+    pub(crate) fn on_handshake(&self, claim: Option<&HistoryClaim>) {
+        self.lock().is_merged |= claim.is_some_and(|it| it.starts.trust == ReportTrust::Merging);
+    }
+
+    /// Records that all `peers` are linked, so each has checked this directory.
+    pub(crate) fn on_all_linked(&self, peers: impl Iterator<Item = NodeId>) {
+        let trust = peers.map(|peer| (peer, ReportTrust::Checked)).collect();
+        let mut claims = self.lock();
+        (claims.trust, claims.is_merged) = (trust, false);
     }
 
     /// Records the claim in a handshake or hello of `node`. Returns whether that is foreign.
     pub(crate) fn on_claim(&self, node: NodeId, claim: Option<&HistoryClaim>) -> bool {
         let mut claims = self.lock();
         claims.record(node, claim);
-        claim.is_some_and(|claim| claims.own.is_foreign_to(claim))
+        claim.is_some_and(|claim| {
+            claims.await_new_cluster(claim);
+            claims.rejects(claim)
+        })
     }
 
     /// Pools the ids with a linked peer. Returns whether this node's history has changed, or `None`
@@ -104,12 +174,12 @@ impl HistoryCheck {
     pub(crate) fn on_linked(&self, node: NodeId, claim: Option<&HistoryClaim>) -> Option<bool> {
         let mut claims = self.lock();
         claims.record(node, claim);
-        if claim.is_some_and(|claim| claims.own.is_foreign_to(claim)) {
+        if claim.is_some_and(|claim| claims.rejects(claim)) {
             return None;
         }
-        let before = claims.own.history.clone();
-        claims.own.history.on_linked(claim);
-        Some(claims.own.history != before)
+        let before = claims.history.clone();
+        claims.history.on_linked(claim);
+        Some(claims.history != before)
     }
 
     /// Records a heartbeat of `node`. Returns whether it may be used.
@@ -130,15 +200,15 @@ impl HistoryCheck {
     pub(crate) fn admit_unknown(&self, claim: &HistoryClaim, peers: &[NodeId]) -> bool {
         let mut claims = self.lock();
         claims.record(claim.node, Some(claim));
-        if !claims.own.is_foreign_to(claim) {
+        if !claims.rejects(claim) {
             return true;
         }
         let has_company = peers.is_empty() || peers.iter().any(|it| claims.others.contains_key(it));
         let is_admitted = has_company
             && !peers.iter().any(|peer| claims.is_foreign(*peer))
-            && claim.history.is_older_than(&claims.own.history);
+            && claim.history.is_older_than(&claims.history);
         if is_admitted {
-            claims.own.history.unmet.insert(claim.node);
+            claims.history.unmet.insert(claim.node);
         }
         is_admitted
     }
@@ -153,21 +223,25 @@ impl HistoryCheck {
     /// Lets the foreign `node` link, which merges its data. Returns `false` if it is not foreign.
     pub(crate) fn merge(&self, node: NodeId) -> bool {
         let is_foreign = self.foreign_nodes().contains(&node);
-        let KnownClaims { own, others } = &mut *self.lock();
+        let KnownClaims { history, trust, others, .. } = &mut *self.lock();
         let Some((claim, _)) = others.get(&node).filter(|_| is_foreign) else { return false };
         warn!(%node, "an operator has accepted a foreign data directory; merging its data");
-        own.history.adopt(&claim.history);
+        history.adopt(&claim.history);
+        trust.insert(node, ReportTrust::Merging);
         true
     }
 
     pub(crate) fn is_persisted(&self) -> bool {
-        self.node_state.directory().history == Some(self.own_claim().history)
+        self.node_state.directory().history == Some(self.lock().history.clone())
     }
 
     /// Writes the history if it has changed. A node with a full disk must stay linked, so a failure
     /// is left to the next call. The caller holds the `link_up_lock`.
     pub(crate) fn persist(&self) {
-        let HistoryClaim { node, history, .. } = self.own_claim();
+        let (node, history) = {
+            let claims = self.lock();
+            (claims.node, claims.history.clone())
+        };
         if !self.is_persisted()
             && let Err(why) = self.node_state.record_identity(node, history)
         {
@@ -179,8 +253,8 @@ impl HistoryCheck {
 /// Why the link between two foreign nodes is rejected. Both produce the same text.
 pub(super) fn describe_foreign(me: NodeId, peer: NodeId) -> String {
     format!(
-        "the data directories of {} and {} share no history: one is of another cluster, or all \
-         nodes have run without their volumes; see kvorum status",
+        "the data directories of {} and {} share no history: one is of another cluster or of a \
+         clone, or all nodes have run without their volumes; see kvorum status",
         me.min(peer),
         me.max(peer)
     )

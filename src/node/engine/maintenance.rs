@@ -181,6 +181,7 @@ impl Engine {
             }
         });
         log.start(report.hlc_max)?;
+        self.node_state.log_owner.mark(log);
         if !had_bounds
             && bounds::are_recorded(log)
             && let Err(error) = self.node_state.record_bounds()

@@ -3,6 +3,7 @@
 //! ```text
 //!  DIR/linear/<group>/state       term, vote and amnesia; replaced as a whole
 //!                     log/        the WAL, with one lane
+//!                     had-log     empty; `log` was loaded, and this node has not removed it
 //!                     copy.part/  a copy of the leader's WAL that is being received
 //!                     copy/       a complete copy, which replaces `log` before the next load
 //!                     old-<ms>/   a WAL that was corrupt or of an abandoned history
@@ -26,12 +27,13 @@ use kvorum_raft::log::Term;
 use kvorum_raft::state_machine::HardState;
 use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::host;
-use kvorum_storage::log::disk::{if_exists, local_disk};
+use kvorum_storage::log::disk::{FileMode, if_exists, local_disk};
 use kvorum_storage::node_state::{GROUPS_DIR, replace, reserve_replacement};
 
 const MAGIC: &[u8] = b"KVGROUP";
 const FORMAT: u16 = 1;
 const SET_ASIDE: &str = "old-";
+const HAD_LOG: &str = "had-log";
 
 /// The files of one group.
 #[derive(Clone, Debug)]
@@ -181,7 +183,21 @@ impl GroupFiles {
         self.move_log(&path).map(|()| path)
     }
 
+    /// Records that there is a WAL. If that fails, its loss is merely not reported.
+    pub(super) fn record_log(&self) {
+        let _ = local_disk().open_or_create(&self.dir.join(HAD_LOG), FileMode::Normal);
+    }
+
+    /// Durably withdraws that record. Returns whether there was one.
+    pub(super) fn forget_log(&self) -> io::Result<bool> {
+        match if_exists(local_disk().remove(&self.dir.join(HAD_LOG)))? {
+            Some(()) => sync_dir(&self.dir).map(|()| true),
+            None => Ok(false),
+        }
+    }
+
     fn move_log(&self, to: &Path) -> io::Result<()> {
+        self.forget_log()?;
         match local_disk().rename(&self.log_dir(), to) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             renamed => renamed.and_then(|()| sync_dir(&self.dir)),

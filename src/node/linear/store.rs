@@ -183,16 +183,23 @@ impl StoreLoader {
             _ => {}
         }
         self.files.tidy()?;
+        let damaged = &self.node.engine.node_state.damaged_files;
         if local_disk().exists(&self.files.log_dir()) {
+            self.files.record_log();
             match self.load(if let Effect::Reload(keep) = effect { *keep } else { Keep::All }) {
                 Err(why) if why.kind() == ErrorKind::InvalidData => {
                     let path = self.files.set_log_aside()?;
                     error!(group, %why, ?path, "the log of a linear group is corrupt and was set aside; waiting for a copy from the leader");
-                    let damaged = &self.node.engine.node_state.damaged_files;
                     damaged.record(format!("{GROUPS_DIR}/{group}/log"));
                 }
                 loaded => return loaded,
             }
+        } else if self.files.forget_log()? {
+            error!(
+                group,
+                "the log of a linear group is missing; waiting for a copy from the leader"
+            );
+            damaged.record(format!("{GROUPS_DIR}/{group}/log"));
         }
         Ok((
             if self.files.has_log_aside() { LoadedLane::SetAside } else { LoadedLane::Missing },
@@ -210,6 +217,7 @@ impl StoreLoader {
 
     fn load(&self, keep: Keep) -> io::Result<(LoadedLane, Option<GroupStore>)> {
         let log = self.open_log(self.files.log_dir())?;
+        self.node.engine.node_state.log_owner.mark(&log);
         let is_complete = remove_torn_tail(&log, AFTER_POWER_CUT)?;
         let (last, end) = last_kept_seal(&log, keep)?.ok_or_else(|| corrupt("it has no entry"))?;
         // With one replica nothing can be restored, and nothing can diverge.

@@ -42,13 +42,14 @@ pub(crate) struct AnnouncedState {
 }
 
 impl Replication {
-    /// Builds this node's handshake for `peer`.
+    /// Builds this node's handshake for the node `to`.
     pub(crate) fn handshake_for(
         &self,
-        peer: Option<MemberIndex>,
+        to: NodeId,
         engine: &Engine,
         keyspaces: KeyspaceSummary,
     ) -> HandshakeInfo {
+        let peer = self.cluster.routes.index(to);
         let state = peer.map(|peer| &self.peers[usize::from(peer)]);
         let (known_run, stream_position) =
             state.map_or((0, 0), |state| state.incoming.lock().resume_position());
@@ -89,7 +90,7 @@ impl Replication {
             has_replaced_peer,
             lineage: Some(lineage),
             keyspaces,
-            history: Some(self.cluster.histories.own_claim()),
+            history: Some(self.cluster.histories.claim_to(to)),
             epoch,
             fenced: self.cluster.fenced(),
             client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),

@@ -5,6 +5,7 @@ use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::hosts::Backup;
 use crate::support::poll::until;
+use kvorum_storage::node_state::peer_incarnations;
 
 use super::{
     EVENTUAL, QUORUM, VNODES, WITHIN, assert_never_wrong, await_equal, run, settle, start, try_run,
@@ -18,12 +19,16 @@ fn stop_all(cluster: &mut Cluster) -> [Backup; 3] {
     })
 }
 
-/// Runs `use_other` on a later cluster with the same settings. Then n1 and n2 run on their own
-/// disks, and n3 has that of the other cluster. Returns the own disk of n3.
-fn swap_third_disk(cluster: &mut Cluster, use_other: impl FnOnce(&mut Cluster)) -> Backup {
+fn write_real_data(cluster: &Cluster) {
     run(cluster, 1, "KV.KEYSPACE CREATE bank: LEVEL linear");
     run(cluster, 1, "ACL SETUSER banker");
     ["key", "bank:key"].iter().for_each(|key| drop(run(cluster, 1, &format!("SET {key} real"))));
+}
+
+/// Runs `use_other` on a later cluster with the same settings. Then n1 and n2 run on their own
+/// disks, and n3 has that of the other cluster. Returns the own disk of n3.
+fn swap_third_disk(cluster: &mut Cluster, use_other: impl FnOnce(&mut Cluster)) -> Backup {
+    write_real_data(cluster);
     let [first, second, third] = stop_all(cluster);
     (1..=3).for_each(|node| cluster.wipe(node));
     (1..=3).for_each(|node| cluster.launch(node));
@@ -31,6 +36,7 @@ fn swap_third_disk(cluster: &mut Cluster, use_other: impl FnOnce(&mut Cluster)) 
     stop_all(cluster);
     cluster.restore(1, &first);
     cluster.restore(2, &second);
+    cluster.heal();
     [1, 2].into_iter().for_each(|node| cluster.launch(node));
     run(cluster, 1, "GET bank:key");
     third
@@ -128,6 +134,109 @@ fn foreign_directory_is_merged_by_the_command_that_the_status_prints() {
         run(cluster, 1, "KV.LINEAR RECOVER");
         assert_eq!(run(cluster, 3, "GET bank:key"), Value::bulk("real"));
         cluster.rolling_restart();
+    });
+}
+
+/// n3 then waits for n1, as it would if it and n2 had lost their disks.
+#[test]
+fn directory_of_a_test_cluster_that_never_ran_a_member_changes_nothing() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        swap_third_disk(cluster, |other| {
+            settle();
+            (1..=3).for_each(|node| other.kill_and_wipe(node));
+            [2, 3].into_iter().for_each(|node| other.launch(node));
+            run(other, 3, "MSET key test other test");
+            other.partition(&[1], &[2, 3]);
+            other.launch(1);
+        });
+        cluster.launch(3);
+        await_foreign_third(cluster);
+        settle();
+        [1, 2].into_iter().for_each(|node| assert_unchanged(cluster, node));
+    });
+}
+
+/// Runs a clone on copies of all disks, and returns its disks. Then the nodes run on their own.
+fn run_clone(cluster: &mut Cluster) -> [Backup; 3] {
+    write_real_data(cluster);
+    let own = stop_all(cluster);
+    (1..=3).for_each(|node| cluster.launch(node));
+    ["ACL SETUSER tester", "FLUSHALL", "MSET key test other test", "SET bank:key test"]
+        .iter()
+        .for_each(|words| drop(run(cluster, 1, words)));
+    let cloned = stop_all(cluster);
+    (1..=3).for_each(|node| cluster.restore(node, &own[node - 1]));
+    (1..=3).for_each(|node| cluster.launch(node));
+    settle();
+    cloned
+}
+
+fn assert_third_stays_apart(cluster: &Cluster) {
+    await_foreign_third(cluster);
+    settle();
+    for node in [1, 2] {
+        assert_unchanged(cluster, node);
+        assert!(!cluster.log_text(node).contains("directory is older"));
+    }
+    assert!(try_run(cluster, 3, "KV.READY").text().contains("no history"));
+}
+
+#[test]
+fn member_on_the_directory_of_a_clone_stays_apart_until_it_is_merged() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "");
+        let [.., cloned] = run_clone(cluster);
+        stop_all(cluster);
+        cluster.restore(3, &cloned);
+        (1..=3).for_each(|node| cluster.launch(node));
+        assert_third_stays_apart(cluster);
+        run(cluster, 1, "KV.CLUSTER MERGE n3");
+        await_equal(cluster);
+        assert_eq!(run(cluster, 2, "GET other"), Value::bulk("test"));
+    });
+}
+
+/// No node has restarted since the snapshots, so n3 knows every start that its peers remember.
+#[test]
+fn running_nodes_do_not_believe_a_clone_that_they_are_older_copies() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        write_real_data(cluster);
+        settle();
+        cluster.kill(3);
+        // What the clone adds to the directory: later starts of the other two.
+        cluster.run_on(3, |dir| {
+            let met = peer_incarnations::read(dir).unwrap();
+            let mut later = Vec::from_iter(met.iter().map(|(node, start)| (node, *start)));
+            later.iter_mut().for_each(|(_, it)| (it.start, it.nonce) = (it.start + 1, 7));
+            peer_incarnations::write(dir, &later.into_iter().collect()).unwrap();
+        });
+        cluster.launch(3);
+        assert_third_stays_apart(cluster);
+    });
+}
+
+#[test]
+fn node_refuses_a_log_of_another_node_or_of_a_clone() {
+    simulate(|| {
+        let args = format!("--vnodes {VNODES}");
+        let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).args(&args));
+        let [.., cloned] = run_clone(cluster);
+        let [.., own] = stop_all(cluster);
+        for (below, node) in [("log", 2), ("log", 3), ("linear", 2), ("linear", 3)] {
+            cluster.restore(3, &cloned);
+            let segment = cluster.segments(node, below).remove(0);
+            let lane = &segment[segment.rfind(&format!("/{below}/")).unwrap() + 1..];
+            let lane = lane.rsplit_once('/').unwrap().0;
+            let owner = cluster.read_file(node, &format!("{lane}/owner")).expect("an owner");
+            cluster.restore(3, &own);
+            cluster.write_file(3, &format!("{lane}/owner"), &owner);
+            let logged = cluster.log_text(3).len();
+            assert!(!cluster.launch_expecting_exit(3).0.success());
+            let log = &cluster.log_text(3)[logged..];
+            assert!(log.contains(&format!("{lane} was written by another node")), "{log}");
+        }
     });
 }
 

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options};
+use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 use kvorum_storage::log::disk::local_disk;
 
 use super::{
-    EVENTUAL, FILLERS, QUORUM, VNODES, WITHIN, await_equal, replica_size, run, run_each, settle,
-    start, try_run,
+    EVENTUAL, FILLERS, QUORUM, WITHIN, await_equal, replica_size, run, run_each, settle, start,
+    start_with_joiner, try_run,
 };
 
 /// What happens to a file.
@@ -128,6 +128,21 @@ fn linear_log_without_its_first_or_last_segment_is_replaced_by_a_copy() {
     });
 }
 
+#[test]
+fn missing_linear_log_is_reported() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        run(cluster, 1, "KV.KEYSPACE CREATE bank: LEVEL linear");
+        settle();
+        stop(cluster, 3, true);
+        let segment = PathBuf::from(cluster.segments(3, "linear").remove(0));
+        let log = segment.ancestors().nth(2).expect("a log").to_owned();
+        cluster.run_on(3, move |_| local_disk().remove_dir(&log).unwrap());
+        cluster.restart(3);
+        await_report(cluster, "Files of n3 were missing or damaged: linear/");
+    });
+}
+
 /// The previous release writes `life` without the lines that it does not know, and compacts the
 /// log without changing its bounds.
 #[test]
@@ -215,12 +230,7 @@ fn damaged_or_older_metadata_file_costs_the_other_nodes_nothing() {
 #[test]
 fn joined_node_without_its_topology_does_not_serve_alone() {
     simulate(|| {
-        let args = format!("--vnodes {VNODES} --exchange-interval 0");
-        let cluster = &mut Cluster::with(Options::new(2, 3, 1, 2).joiners(1).args(&args));
-        cluster.set_args(&format!("{args} --join {}", cluster.address(1)));
-        let joiner = cluster.join();
-        cluster.launch(joiner);
-        settle();
+        let (ref mut cluster, joiner) = start_with_joiner();
         stop(cluster, joiner, true);
         cluster.omit_members();
         ["topology", "group"]

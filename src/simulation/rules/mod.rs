@@ -60,6 +60,20 @@ fn start(nodes: usize, (n, r, w): (usize, usize, usize), args: &str) -> Cluster 
     Cluster::with(Options::new(nodes, n, r, w).together().args(&args))
 }
 
+/// Two initial members, and the node that has joined them. Further starts keep its `--join`.
+fn start_with_joiner() -> (Cluster, usize) {
+    let mut cluster = Cluster::with(Options::new(2, 3, 1, 2).joiners(1).args(&common_args()));
+    cluster.set_args(&format!("{} --join {}", common_args(), cluster.address(1)));
+    let joiner = cluster.join();
+    cluster.launch(joiner);
+    settle();
+    (cluster, joiner)
+}
+
+fn common_args() -> String {
+    format!("--vnodes {VNODES} --exchange-interval 0")
+}
+
 /// Puts a key into every vnode, because an empty one is always compared in full.
 fn fill_vnodes(cluster: &Cluster) {
     run_each(cluster, 1, 0..FILLERS, "KV.QUORUM W 3 SET filler:# 1");

@@ -2,15 +2,15 @@
 
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options};
+use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
 use crate::support::hosts::Backup;
 use crate::support::poll::until;
 use kvorum_storage::log::disk::local_disk;
 
 use super::{
-    EVENTUAL, FILLERS, VNODES, WITHIN, await_equal, fill_vnodes, replica_size, run, run_each,
-    settle, start, try_run,
+    EVENTUAL, FILLERS, WITHIN, await_equal, common_args, fill_vnodes, replica_size, run, run_each,
+    settle, start, start_with_joiner, try_run,
 };
 
 /// Deletes keys in every vnode, and waits for the watermarks to pass them.
@@ -37,7 +37,8 @@ fn restart_on(cluster: &mut Cluster, node: usize, backup: &Backup) {
     cluster.launch(node);
 }
 
-/// All nodes have run without the directory that n3 has now, so it might be another cluster's.
+/// All nodes have run without the directory that n3 has now, so it might be another cluster's or a
+/// clone's.
 fn merge_third(cluster: &Cluster) {
     run(cluster, 1, "KV.CLUSTER MERGE n3");
 }
@@ -361,6 +362,9 @@ fn disk_that_returns_after_a_rollback_of_all_machines_is_not_erased() {
                 cluster.rolling_restart();
             }
             restart_on(cluster, 3, &newer);
+            if were_stopped {
+                merge_third(cluster);
+            }
             assert_key_count(cluster, FILLERS);
         }
     });
@@ -423,6 +427,7 @@ fn machines_that_start_twice_from_one_snapshot_use_no_actor_twice() {
             cluster.rolling_restart();
         }
         restart_on(cluster, 3, &newer);
+        merge_third(cluster);
         assert_key_count(cluster, 2);
         assert_eq!(run(cluster, 3, "SCARD cart"), Value::Integer(4));
         assert_eq!(run(cluster, 3, "GET views"), Value::bulk("102"));
@@ -486,13 +491,8 @@ fn disk_that_returns_after_a_single_loss_brings_no_deleted_key_back() {
 #[test]
 fn member_that_joined_refills_the_wiped_initial_members() {
     simulate(|| {
-        let args = format!("--vnodes {VNODES} --exchange-interval 0");
-        let cluster = &mut Cluster::with(Options::new(2, 3, 1, 2).joiners(1).args(&args));
-        cluster.set_args(&format!("{args} --join {}", cluster.address(1)));
-        let joiner = cluster.join();
-        cluster.launch(joiner);
-        settle();
-        cluster.set_args(&args);
+        let (ref mut cluster, joiner) = start_with_joiner();
+        cluster.set_args(&common_args());
         fill_vnodes(cluster);
         cluster.partition(&[joiner], &[1, 2]);
         [1, 2].into_iter().for_each(|node| cluster.kill_and_wipe(node));

@@ -44,6 +44,7 @@ use crate::log::{Log, SegmentInfo};
 use crate::node_state;
 use crate::node_state::absent_peers::AbsentPeers;
 use crate::node_state::directory_record::DirectoryRecord;
+use crate::node_state::log_owner::LogOwner;
 use crate::node_state::state_file::NodeStateFile;
 use crate::node_state::topology_file;
 use kvorum_base::id::{Boot, VnodeId};
@@ -93,6 +94,7 @@ pub fn snapshot(
     }
     let mut summary = link_segments(log, compaction, &part)?;
     add_groups(&part)?;
+    LogOwner::of(state).mark_snapshot(&part, state.layout.map_or(0, |layout| layout.lanes))?;
     topology_file::copy(parent_of(log.dir()), &part)?;
     node_state::user_files::copy(parent_of(log.dir()), &part)?;
     node_state::peer_keys::copy(parent_of(log.dir()), &part)?;

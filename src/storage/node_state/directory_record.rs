@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! node 3                       the node that it belongs to
+//! id 5f3a…                     random; its [lanes](super::log_owner) name it
 //! history 2 6b2f01c09e…        the stage and the ids of its [history](kvorum_membership::history)
 //! unmet 4 5                    the members that this history has not met yet
 //! bounds yes                   the logs keep their [bounds](crate::log::bounds)
@@ -27,6 +28,8 @@ use super::state_file::parse_hex_list;
 pub struct DirectoryRecord {
     /// The node that it belongs to.
     pub owner: Option<NodeId>,
+    /// Its random id; 0 if it has none yet.
+    pub(crate) id: u64,
     /// The histories that it has been part of.
     pub history: Option<History>,
     /// Whether the bounds in its logs are valid, and every lane of the node's own log has had them.
@@ -47,6 +50,7 @@ impl DirectoryRecord {
     /// Formats the lines of the state file.
     pub(super) fn lines(&self) -> String {
         let mut text = line("node", self.owner.map(|node| node.0));
+        text += &line("id", (self.id > 0).then(|| format!("{:x}", self.id)));
         if let Some(History { stage, ids, unmet }) = &self.history {
             let numbers = [*stage as u64].into_iter().chain(ids.iter().copied());
             text += &line("history", numbers.map(|number| format!("{number:x}")));
@@ -73,6 +77,7 @@ impl DirectoryRecord {
         };
         Some(DirectoryRecord {
             owner: field("node").map(str::parse).transpose().ok()?.map(NodeId),
+            id: u64::from_str_radix(field("id").unwrap_or("0"), 16).ok()?,
             history,
             has_bounds: field("bounds") == Some("yes"),
             topology_epoch: field("epoch").unwrap_or("0").parse().ok()?,
@@ -127,12 +132,13 @@ mod tests {
         };
         let record = DirectoryRecord {
             owner: Some(NodeId(3)),
+            id: 0xC1,
             history: Some(history),
             has_bounds: true,
             topology_epoch: 7,
             files: ["group", "met"].map(str::to_owned).into(),
         };
-        let text = "node 3\nhistory 2 a b0\nunmet 4\nbounds yes\nepoch 7\nfiles group met\n";
+        let text = "node 3\nid c1\nhistory 2 a b0\nunmet 4\nbounds yes\nepoch 7\nfiles group met\n";
         assert_eq!(record.lines(), text);
         let field =
             |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvorum_meta::persistent_state::PersistentState;
@@ -24,6 +24,7 @@ use crate::log::bounds::SegmentBounds;
 use crate::log::disk::{if_exists, local_disk};
 use crate::log::segment::lane_dir;
 
+use super::log_owner::check_owners;
 use super::state_file::NodeStateFile;
 use super::user_files::UserFile;
 use super::{GROUP, GROUPS_DIR, peer_incarnations, peer_keys, read_file};
@@ -70,8 +71,10 @@ pub(super) fn lasting_files_in(dir: &Path) -> BTreeSet<String> {
 /// Checks the locked directory `dir` against its `state`, and repairs what it can.
 ///
 /// # Errors
-/// The disk fails, or the topology is lost.
+/// The disk fails, the topology is lost, or a log is foreign.
 pub(super) fn check_files(dir: &Path, state: &mut NodeStateFile) -> io::Result<DamagedFiles> {
+    let lanes = lane_dirs(dir, state.layout.map_or(0, |layout| layout.lanes))?;
+    check_owners(dir, state, &lanes)?;
     let mut damaged = &state.directory.files - &lasting_files_in(dir);
     let group = read_file(&dir.join(GROUP))?.map(|bytes| PersistentState::decode(&bytes));
     let met = read_file(&dir.join(peer_incarnations::FILE))?;
@@ -88,7 +91,8 @@ pub(super) fn check_files(dir: &Path, state: &mut NodeStateFile) -> io::Result<D
         damaged.insert(topology_file::FILE.to_owned());
     }
     if !state.directory.has_bounds {
-        discard_bounds(dir, state.layout.map_or(0, |layout| layout.lanes))?;
+        // An earlier release has not kept them up to date.
+        lanes.iter().try_for_each(|lane| SegmentBounds::discard(&*local_disk(), lane))?;
     }
     let report = DamagedFiles::default();
     for file in damaged {
@@ -127,14 +131,15 @@ fn restore_topology(
     topology_file::write(dir, &agreed).map(|()| true)
 }
 
-/// Removes the bounds of all logs. An earlier release has not kept them up to date.
-fn discard_bounds(dir: &Path, lanes: u16) -> io::Result<()> {
+/// The lanes of all logs in `dir`: that many `lanes` of the node's own, and those of the groups.
+pub(super) fn lane_dirs(dir: &Path, lanes: u16) -> io::Result<Vec<PathBuf>> {
     let (disk, groups) = (local_disk(), dir.join(GROUPS_DIR));
     let mut lane_dirs = Vec::from_iter((0..lanes).map(|lane| dir.join("log").join(lane_dir(lane))));
     for group in if_exists(disk.list(&groups))?.into_iter().flatten().map(|it| groups.join(it)) {
         // It may be a file.
         let logs = disk.list(&group).unwrap_or_default();
-        lane_dirs.extend(logs.iter().map(|log| group.join(log).join(lane_dir(0))));
+        let lanes = logs.iter().map(|log| group.join(log).join(lane_dir(0)));
+        lane_dirs.extend(lanes.filter(|lane| disk.list(lane).is_ok()));
     }
-    lane_dirs.iter().try_for_each(|lane_dir| SegmentBounds::discard(&*disk, lane_dir))
+    Ok(lane_dirs)
 }

@@ -21,6 +21,7 @@ pub(crate) mod dir_lock;
 pub mod directory_record;
 mod file_check;
 mod last_backup;
+pub mod log_owner;
 pub mod peer_addresses;
 pub mod peer_incarnations;
 pub mod peer_keys;
@@ -54,6 +55,7 @@ use absent_peers::AbsentPeers;
 use cluster_identity::{ClusterIdentity, RotatedIdentity};
 use dir_lock::{DirLock, lock};
 use file_check::{DamagedFiles, check_files, lasting_files_in};
+use log_owner::{LogOwner, discard_owners};
 use state_file::{NodeStateFile, PartialRepair, format, parse};
 
 const FILE: &str = "life";
@@ -106,6 +108,8 @@ pub struct NodeState {
     resumed: bool,
     /// The files that were lately found missing or damaged.
     pub damaged_files: DamagedFiles,
+    /// What this process writes into the lanes that it opens.
+    pub log_owner: LogOwner,
     _lock: DirLock,
 }
 
@@ -162,6 +166,10 @@ impl NodeState {
             true => starts.record_continuation(start_nonce()? as u32),
             false => starts.record_start(start_nonce()?),
         }
+        if directory.id == 0 {
+            discard_owners(dir, layout.lanes)?;
+            directory.id = starts.nonce();
+        }
         // A new directory that already has a topology belongs to a joining node, whose data is
         // still on other nodes.
         let complete = match &before {
@@ -207,6 +215,7 @@ impl NodeState {
         [FILE, peer_incarnations::FILE].into_iter().for_each(|name| reserve_replacement(dir, name));
         Ok(NodeState {
             dir: dir.to_owned(),
+            log_owner: LogOwner::of(&state),
             has_sole_copies: state.has_sole_copies.into(),
             allows_documents: state.allows_documents.into(),
             state_file: Mutex::new(state),
@@ -239,6 +248,11 @@ impl NodeState {
     pub fn incarnation(&self) -> Incarnation {
         let state = self.state_file.lock();
         Incarnation { start: state.starts.last(), boot: state.boot, nonce: state.starts.nonce() }
+    }
+
+    /// The starts of this directory.
+    pub fn starts(&self) -> StartHistory {
+        self.with_state(|state| state.starts.clone())
     }
 
     /// An actor of `node` that has not written before this start.

@@ -271,7 +271,7 @@ fn older_formats_are_read_and_replaced() {
             checksum::insert(&format!(
                 "kvorum-life 3\nboot 41\nstart {start}\nclean no\nwhole yes\n\
                      machine {machine}\nvnodes 256\nlanes 4\ncluster 0000000000c0ffee\n\
-                     marks {mark:016x}\nstamp {stamp}\n"
+                     marks {mark:016x}\nstamp {stamp}\nid {mark:x}\n"
             ))
         );
     }

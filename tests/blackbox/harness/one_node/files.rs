@@ -30,6 +30,10 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault::new("snapshot", |trial| roll_back(trial, true)).only_if(Setup::has_repair),
     Fault::new("other-node", other_node),
     Fault::new("other-cluster", other_cluster),
+    Fault::new("partial-cluster", partial_cluster)
+        .only_if(|it| it.level == "eventual" && it.nodes == 3),
+    Fault::new("cloned-cluster", cloned_cluster),
+    Fault::new("other-log", other_log),
 ];
 
 #[derive(Clone, Copy, Debug)]
@@ -228,28 +232,88 @@ fn other_node(trial: &mut Trial<'_>) -> Result<(), String> {
     run_on_foreign_dir(trial, own)
 }
 
-/// The other cluster has the same name, secret and members, and later writes of the same keys.
-fn other_cluster(trial: &mut Trial<'_>) -> Result<(), String> {
-    let (ids, victim) = (trial.nodes.ids(), trial.victim);
+/// Runs the nodes `ids` as another cluster, on empty directories or on copies. That has the same
+/// name, secret and members, and later writes of the same keys. Then all nodes but the victim run
+/// on their own directories again. Returns that of the victim, which has the other one.
+fn run_other_cluster(
+    trial: &mut Trial<'_>,
+    ids: &[usize],
+    is_clone: bool,
+) -> Result<SavedDir, String> {
+    let (all, victim) = (trial.nodes.ids(), trial.victim);
     trial.pause_clients();
-    ids.iter().try_for_each(|&id| trial.stop(id, Signal::TERM))?;
-    let mut own = BTreeMap::from_iter(ids.iter().map(|&id| (id, trial.nodes.testbed.take_dir(id))));
+    all.iter().try_for_each(|&id| trial.stop(id, Signal::TERM))?;
+    let testbed = &trial.nodes.testbed;
+    let set_apart = |id| match is_clone {
+        true => swap_dir(trial, id, testbed.copy_dir(id)),
+        false => testbed.take_dir(id),
+    };
+    let mut own = BTreeMap::from_iter(all.iter().map(|&id| (id, set_apart(id))));
     ids.iter().try_for_each(|&id| trial.start(id))?;
-    trial.nodes.await_ready()?;
+    if ids == all {
+        trial.nodes.await_ready()?;
+        ["ACL SETUSER tester", "ACL SETUSER tester on"]
+            .into_iter()
+            .try_for_each(|command| trial.insist(victim, command))?;
+    }
     let stories = trial.ledger.stories();
     let keys = stories.iter().filter_map(|it| Some(it.read().strip_prefix("GET ")?.to_owned()));
     let writes = keys.take(20).chain([FOREIGN_KEY.into()]).map(|key| format!("SET {key} foreign"));
-    let rest = ["ACL SETUSER tester", "ACL SETUSER tester on", "SET scratch 1", "DEL scratch"];
+    let rest = ["SET scratch 1", "DEL scratch"];
     writes.chain(rest.map(String::from)).try_for_each(|command| trial.insist(victim, &command))?;
     trial.serve(GC_ROUND_S);
     ids.iter().try_for_each(|&id| trial.stop(id, Signal::TERM))?;
 
     let victims = own.remove(&victim).expect("a member");
     for (id, dir) in own {
-        swap_dir(trial, id, dir);
+        match ids.contains(&id) {
+            true => drop(swap_dir(trial, id, dir)),
+            false => trial.nodes.testbed.put_dir(id, dir),
+        }
         trial.start(id)?;
     }
-    run_on_foreign_dir(trial, victims)
+    Ok(victims)
+}
+
+fn other_cluster(trial: &mut Trial<'_>) -> Result<(), String> {
+    let own = run_other_cluster(trial, &trial.nodes.ids(), false)?;
+    run_on_foreign_dir(trial, own)
+}
+
+/// The other cluster has never run one of its members. At higher levels it would wait for that.
+fn partial_cluster(trial: &mut Trial<'_>) -> Result<(), String> {
+    let ids = [trial.victim, trial.witness()];
+    let own = run_other_cluster(trial, &ids, false)?;
+    run_on_foreign_dir(trial, own)
+}
+
+/// The victim first runs on its own directory, as all nodes do after they were copied.
+fn cloned_cluster(trial: &mut Trial<'_>) -> Result<(), String> {
+    let own = run_other_cluster(trial, &trial.nodes.ids(), true)?;
+    let foreign = swap_dir(trial, trial.victim, own);
+    trial.start(trial.victim)?;
+    trial.converge()?;
+    take_down(trial)?;
+    let own = swap_dir(trial, trial.victim, foreign);
+    run_on_foreign_dir(trial, own)
+}
+
+/// Only the logs are those of another cluster or of a clone.
+fn other_log(trial: &mut Trial<'_>) -> Result<(), String> {
+    let (victim, is_clone) = (trial.victim, trial.rng.bool());
+    let own = run_other_cluster(trial, &trial.nodes.ids(), is_clone)?;
+    let is_log = |path: &Path| path.to_string_lossy().contains("/log/lane-");
+    let foreign = contents(trial, victim);
+    swap_dir(trial, victim, own);
+    let testbed = &trial.nodes.testbed;
+    let own = testbed.copy_dir(victim);
+    for path in testbed.files(victim).iter().filter(|path| is_log(path)) {
+        testbed.remove_file(victim, path);
+    }
+    for (path, bytes) in foreign.iter().filter(|(path, _)| is_log(path)) {
+        testbed.write_file(victim, path, bytes);
+    }
+    run_on_foreign_dir(trial, own)
 }
 
 /// Starts the victim on a directory that it must not use, and then gives it `own` or an empty one.

@@ -1,0 +1,157 @@
+//! Divergence (sans-I/O): tells a directory of a clone of the cluster from an older copy.
+//!
+//! A cluster that was started on copies of the directories has the same
+//! [history](super::history). But its nodes remember [starts](super::incarnation) that the original
+//! ones never had. Such a report usually means that its receiver was restored, so it is believed,
+//! with two exceptions:
+//!
+//! ```text
+//!  each remembers a start that the other never had        neither is an older copy of the truth
+//!  all members have checked this process, the sender too  it is the sender's directory that changed
+//! ```
+//!
+//! Neither holds while only one of the two nodes has lost or changed its directory.
+//!
+//! Invariant: both ends of a link reach the same verdict from the same claims.
+
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+
+use super::incarnation::{Incarnation, StartHistory};
+
+/// How many of its latest starts a node reports. Earlier ones count as known.
+const STARTS_MAX: usize = 32;
+
+/// How a node takes the receiver's report of a start that it never had.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ReportTrust {
+    /// It may be an older copy, and believes the report.
+    #[default]
+    Unchecked,
+    /// It has been linked with all members at once, including the receiver.
+    Checked,
+    /// An operator has told it to merge the receiver's directory.
+    Merging,
+    /// Another member is merging its own directory.
+    Merged,
+}
+
+/// What a node tells one peer about the starts of both. Nonces are cut to their random half.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StartClaim {
+    /// The number of the first start in `nonces`.
+    first: u32,
+    nonces: Vec<u32>,
+    /// The number and the nonce of the receiver's last known start.
+    remembered: Option<(u32, u32)>,
+    /// How it takes the receiver's report.
+    pub trust: ReportTrust,
+}
+
+impl StartClaim {
+    /// The claim of a directory with these `starts`, which `remembered` that of the receiver.
+    pub fn new(
+        starts: &StartHistory,
+        remembered: Option<&Incarnation>,
+        trust: ReportTrust,
+    ) -> StartClaim {
+        let (first, nonces) = starts.retained();
+        let mut nonces = Vec::from_iter(nonces.map(|nonce| nonce as u32));
+        let dropped = nonces.drain(..nonces.len().saturating_sub(STARTS_MAX)).len();
+        let remembered = remembered.map(|it| (it.start, it.nonce as u32));
+        StartClaim { first: first.saturating_add(dropped as u32), nonces, remembered, trust }
+    }
+
+    /// Whether the sender knows of any start of the receiver.
+    pub(crate) fn has_met_receiver(&self) -> bool {
+        self.remembered.is_some()
+    }
+
+    /// Whether `other` remembers a start that this node never had.
+    fn lacks_start_in(&self, other: &StartClaim) -> bool {
+        other.remembered.is_some_and(|(start, nonce)| {
+            let at = start.checked_sub(self.first);
+            at.is_some_and(|at| self.nonces.get(at as usize) != Some(&nonce))
+        })
+    }
+
+    /// Whether the two directories have run in separate copies of one cluster.
+    pub(crate) fn has_diverged_from(&self, other: &StartClaim) -> bool {
+        let rejects = |one: &StartClaim, other: &StartClaim| {
+            one.lacks_start_in(other)
+                && (one.trust == ReportTrust::Checked || other.lacks_start_in(one))
+        };
+        let is_merge =
+            |it: &StartClaim| [ReportTrust::Merging, ReportTrust::Merged].contains(&it.trust);
+        !is_merge(self) && !is_merge(other) && (rejects(self, other) || rejects(other, self))
+    }
+
+    /// Appends the wire format:
+    /// `trust u8 │ first u32 │ count u8 │ { nonce u32 } … │ 0 u8, or 1 u8 · start u32 · nonce u32`.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.trust as u8);
+        out.put_u32(self.first);
+        out.put_u8(self.nonces.len() as u8);
+        self.nonces.iter().for_each(|&nonce| out.put_u32(nonce));
+        out.put_u8(self.remembered.is_some().into());
+        if let Some((start, nonce)) = self.remembered {
+            out.put_u32(start);
+            out.put_u32(nonce);
+        }
+    }
+
+    pub(crate) fn decode(at: &mut Cursor<'_>) -> Result<StartClaim, WireError> {
+        use ReportTrust::{Checked, Merged, Merging, Unchecked};
+        let trust = [Unchecked, Checked, Merging, Merged].get(usize::from(at.u8()?)).copied();
+        let (trust, first) = (trust.ok_or(WireError::Malformed("starts"))?, at.u32()?);
+        let nonces = (0..at.u8()?).map(|_| at.u32()).collect::<Result<_, _>>()?;
+        let remembered = if at.u8()? == 0 { None } else { Some((at.u32()?, at.u32()?)) };
+        Ok(StartClaim { first, nonces, remembered, trust })
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::ReportTrust::{Checked, Merged, Merging, Unchecked};
+    use super::*;
+
+    /// A directory that has had the starts with `nonces`, and remembers a start and its nonce.
+    pub(crate) fn claim(nonces: &[u64], met: (u32, u64), trust: ReportTrust) -> StartClaim {
+        let met = Incarnation { start: met.0, nonce: met.1, ..Incarnation::default() };
+        StartClaim::new(&StartHistory::with_nonces(1, nonces.to_vec()), Some(&met), trust)
+    }
+
+    fn has_diverged(one: &StartClaim, other: &StartClaim) -> bool {
+        assert_eq!(one.has_diverged_from(other), other.has_diverged_from(one));
+        one.has_diverged_from(other)
+    }
+
+    #[test]
+    fn older_copy_has_not_diverged() {
+        let restored = claim(&[10, 19], (1, 30), Unchecked);
+        for trust in [Unchecked, Checked] {
+            assert!(!has_diverged(&restored, &claim(&[30, 31], (2, 11), trust)));
+        }
+    }
+
+    #[test]
+    fn directories_that_lack_a_start_of_each_other_have_diverged_until_they_are_merged() {
+        let clone = claim(&[30, 38, 39], (2, 18), Unchecked);
+        for (trust, is_apart) in [(Unchecked, true), (Merging, false), (Merged, false)] {
+            assert_eq!(has_diverged(&claim(&[10, 11], (2, 31), trust), &clone), is_apart);
+        }
+    }
+
+    #[test]
+    fn checked_process_does_not_believe_a_start_that_it_never_had() {
+        let clone = claim(&[30, 38, 39], (2, 18), Unchecked);
+        assert!(has_diverged(&claim(&[10], (1, 30), Checked), &clone));
+    }
+
+    #[test]
+    fn start_before_the_reported_ones_counts_as_known() {
+        let long = claim(&Vec::from_iter(1..=40), (1, 30), Checked);
+        for (met, is_apart) in [((8, 0), false), ((9, 9), false), ((9, 0), true)] {
+            assert_eq!(has_diverged(&long, &claim(&[30], met, Checked)), is_apart, "{met:?}");
+        }
+    }
+}
