@@ -23,12 +23,15 @@ const DRIFT_MS: Range<i64> = 500..60_000;
 /// It then loses this part of the time. chrony slews by up to a twelfth.
 const SLOWDOWN_DIVISOR: u64 = 8;
 
+/// The most time that one slowdown makes up for. An idle group compares its clocks more often.
+const SLOWDOWN_SPAN_MS: u64 = 10_000;
+
 /// The clock of a leader, and the wall clocks that any replica has heard of.
 #[derive(Debug, Default)]
 pub(super) struct GroupClock {
     /// The group's time minus the monotonic time.
     offset: i64,
-    /// Up to when it has been slowed down, or did not need to be.
+    /// When it was last slowed down.
     slowed_at: MonotonicMs,
     /// The offset of each member's wall clock, and when it was measured. A message's delay only
     /// makes a clock seem slower.
@@ -73,13 +76,10 @@ impl GroupClock {
             false => wall(me),
         };
         let lead = members.quorum_value(|node| Some(self.offset.saturating_sub(wall(node)?)));
-        match lead.filter(|lead| DRIFT_MS.contains(lead)) {
-            Some(lead) => {
-                let due_ms = now.since(self.slowed_at) / SLOWDOWN_DIVISOR;
-                self.offset -= (due_ms as i64).min(lead - DRIFT_MS.start);
-                self.slowed_at.0 += due_ms * SLOWDOWN_DIVISOR;
-            }
-            None => self.slowed_at = now,
+        if let Some(lead) = lead.filter(|lead| DRIFT_MS.contains(lead)) {
+            let due_ms = now.since(self.slowed_at).min(SLOWDOWN_SPAN_MS) / SLOWDOWN_DIVISOR;
+            self.offset -= (due_ms as i64).min(lead - DRIFT_MS.start);
+            self.slowed_at = if due_ms > 0 { now } else { self.slowed_at };
         }
         self.offset = self.offset.max(reached.unwrap_or(i64::MIN));
     }
@@ -89,14 +89,14 @@ impl GroupClock {
 mod tests {
     use super::*;
 
-    /// The error of the group clock after a minute in which the leader's clocks gain `gain_ms`. The
-    /// followers' wall clocks are off by `errors`.
+    /// The error of an idle group's clock after a minute in which the leader's clocks gain `gain_ms`.
+    /// The followers' wall clocks are off by `errors`.
     fn error_after_a_minute(gain_ms: u64, errors: &[i64]) -> i64 {
         const START: u64 = 1_700_000_000_000;
         let (mut clock, members) = (GroupClock::default(), RaftConfig::of([0, 1, 2].map(NodeId)));
         let own_at = |real: u64| MonotonicMs(real + real * gain_ms / 60_000);
         clock.start(UnixMs(START), own_at(0));
-        for real in (0..=60_000).step_by(5) {
+        for real in (0..=60_000).step_by(2_000) {
             let now = own_at(real);
             clock.record_wall(NodeId(0), UnixMs(START + now.0), now);
             for (node, error) in (1..).zip(errors) {

@@ -138,6 +138,8 @@ impl DataLimiter {
         let room = if spills { higher_limit(own.memory, limits.memory) } else { limits.memory };
         let (memory_max, log_max) = DataLimits { memory: room, ..limits }
             .eviction_thresholds(paged, self.head_start(&topology));
+        let is_near = memory > memory_max / 4 * 3 || log > log_max / 4 * 3;
+        self.engine.is_near_eviction.store(is_near, Ordering::Relaxed);
         let is_stalled = limits.memory > 0
             && total(|size| size.tombstones) > limits.memory / TOMBSTONES_DIVISOR
             && !self.gc.can_purge_without_all_members()

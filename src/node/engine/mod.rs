@@ -162,6 +162,8 @@ pub struct Engine {
     pub(super) log_outages: LogOutages,
     /// Whether its `linear` group could commit only with a follower whose disk is full.
     pub(super) needs_full_follower: AtomicBool,
+    /// Whether the node's data is close to a limit at which keys are evicted.
+    pub(super) is_near_eviction: AtomicBool,
     /// Whether the end of a data loss is being persisted.
     pub(super) is_clearing_loss: AtomicBool,
     metrics: Arc<Metrics>,
@@ -209,6 +211,7 @@ impl Engine {
             node_state,
             log_outages: LogOutages::default(),
             needs_full_follower: AtomicBool::new(false),
+            is_near_eviction: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),
             segment_size,

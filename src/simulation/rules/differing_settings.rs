@@ -75,14 +75,32 @@ fn missing_maxdisk_evicts_nothing_in_a_tie() {
     });
 }
 
-/// The keys alone exceed the others' memory, so these keep some on disk.
+/// A cache whose keys alone exceed its memory, so that some are on disk.
+fn start_with_keys_on_disk() -> Cluster {
+    let cluster = start(3, QUORUM, "--maxmemory 1mb --maxdisk 1gb --maxmemory-policy allkeys-lru");
+    run_each(&cluster, 1, 0..6_000, &format!("SET {}:# 1", "long-name".repeat(20)));
+    cluster
+}
+
 #[test]
 fn missing_maxmemory_evicts_nothing_from_a_cache_on_disk() {
     simulate(|| {
-        let on_disk = "--maxdisk 1gb --maxmemory-policy allkeys-lru";
-        let cluster = &mut start(3, QUORUM, &format!("--maxmemory 1mb {on_disk}"));
-        run_each(cluster, 1, 0..6_000, &format!("SET {}:# 1", "long-name".repeat(20)));
-        restart_with(cluster, 1, on_disk);
+        let cluster = &mut start_with_keys_on_disk();
+        restart_with(cluster, 1, "--maxdisk 1gb --maxmemory-policy allkeys-lru");
+        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000));
+    });
+}
+
+#[test]
+fn node_without_room_for_its_page_file_evicts_nothing() {
+    simulate(|| {
+        let cluster = &mut start_with_keys_on_disk();
+        assert!(cluster.terminate(1).success());
+        cluster.set_disk_space(1, Some(100_000));
+        cluster.launch(1);
+        (0..2).for_each(|_| settle());
+        cluster.set_disk_space(1, None);
+        settle();
         assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000));
     });
 }

@@ -196,6 +196,20 @@ fn holder_that_has_missed_no_delete_waits_for_the_third_replica() {
     });
 }
 
+#[test]
+fn cache_with_room_overrules_a_replica_that_returns_damaged() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--maxmemory 64mb --maxmemory-policy allkeys-lru");
+        write_values(cluster);
+        raise_watermarks(cluster, 1);
+        assert!(cluster.terminate(3).success());
+        lose_records_where(cluster, 3, |record| has(record, "lost"));
+        (0..2).for_each(|_| raise_watermarks(cluster, 1));
+        cluster.launch(3);
+        assert_values(cluster, 3);
+    });
+}
+
 /// Stops all nodes, n2 first, and takes records from n1. The watermarks of the vnodes rise one by
 /// one, so n2 misses some that n1 has. Then n1 and n2 run for a while without n3.
 fn restart_all_with_loss_on_n1(stop_n2: impl FnOnce(&mut Cluster)) -> Cluster {

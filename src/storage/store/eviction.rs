@@ -16,7 +16,7 @@ use bytes::BytesMut;
 use fastrand::Rng;
 
 use super::overflow::Overflow;
-use super::overflow::key_sweep::can_move_keys;
+use super::overflow::key_sweep::{can_move_keys, is_disk_failing};
 use crate::log::compaction_policy::{DEAD_PERCENT_DEFAULT, dead_percent_within};
 use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use kvorum_base::id::{Actor, VnodeId};
@@ -175,7 +175,10 @@ impl Store {
         // Sweeps begin only at the budget, so keys may exceed it a little.
         let is_stuck = || self.is_full() && self.min_memory() / 17 * 16 > self.sweep.budget();
         let all = match spills {
-            true if can_move_keys(self) && !is_stuck() => return self.overflow.index_memory(),
+            // A faulty disk is no reason to delete keys that the other replicas have room for.
+            true if can_move_keys(self) && !is_stuck() || is_disk_failing(self) => {
+                return self.overflow.index_memory();
+            }
             true => self.min_memory(),
             // A cache is not meant to have keys on disk, but its restart may leave some there.
             false => self.used() + self.overflow.bytes(),

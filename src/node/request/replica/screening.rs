@@ -9,6 +9,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{MemberIndex, VnodeId};
@@ -127,14 +128,15 @@ impl OmissionScreen {
         let local = ReplicaCopy { entry: &ours, watermark: &watermark };
         let remote = ReplicaCopy { entry: theirs, watermark: sender.watermark };
         let is_returning = self.cluster.unsettled.read(PendingSync::is_returning);
+        // A full cache that has evicted without a member must not wait for polls at its return.
+        let may_have_evicted_apart = self.engine.is_near_eviction.load(Ordering::Relaxed)
+            && (watermark.has_authors() || sender.watermark.has_authors());
         let find = |holder: ReplicaCopy<'_>, lacker, ranges, doubts_new_writes| {
             let search =
                 OmissionSearch { holder, lacker, ranges, doubts_new_writes, now: batch.now };
             let omission = search.run()?;
             let is_evictable = self.is_evictable(key, holder.entry, batch.now);
-            // A cache that has evicted without a member must not wait for polls at its return.
-            let was_member_away = watermark.has_authors() || sender.watermark.has_authors();
-            (!is_evictable || !was_member_away).then_some((omission, is_evictable))
+            (!is_evictable || !may_have_evicted_apart).then_some((omission, is_evictable))
         };
         let is_ignored = watermark.is_late(record.hlc_max(), sender.watermark)
             || matches!(record, Record::RangeDelta(it) if !it.has_base_in(&ours, &watermark));

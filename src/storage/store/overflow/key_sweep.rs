@@ -55,6 +55,11 @@ pub(in crate::store) fn can_move_keys(store: &Store) -> bool {
     can_overflow(store) && !store.overflow.is_paused.load(Relaxed)
 }
 
+/// Whether keys are meant to move to disk, and the last attempt has failed.
+pub(in crate::store) fn is_disk_failing(store: &Store) -> bool {
+    can_overflow(store) && store.overflow.has_failed.load(Relaxed)
+}
+
 fn can_overflow(store: &Store) -> bool {
     store.pages.is_some() && store.sweep.total_budget.load(Relaxed) >= BUDGET_MIN
 }
