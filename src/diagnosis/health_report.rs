@@ -66,6 +66,10 @@ pub struct HealthReport {
     pub silent_losses: u64,
     /// The paths of its files of keys that were set aside after the loss of a disk.
     pub set_aside_files: Vec<String>,
+    /// Keys that it has dropped without room to keep a copy.
+    pub set_aside_failures: u64,
+    /// The paths of its `linear` logs that a recovery has superseded.
+    pub superseded_logs: Vec<String>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -149,6 +153,9 @@ impl HealthReport {
         out.put_varint(self.silent_losses);
         out.put_varint(self.set_aside_files.len() as u64);
         self.set_aside_files.iter().for_each(|path| put_text(Some(path), &mut out));
+        out.put_varint(self.set_aside_failures);
+        out.put_varint(self.superseded_logs.len() as u64);
+        self.superseded_logs.iter().for_each(|path| put_text(Some(path), &mut out));
         out
     }
 
@@ -180,6 +187,8 @@ impl HealthReport {
             damaged_files: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
             silent_losses: if at.is_empty() { 0 } else { at.varint()? },
             set_aside_files: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
+            set_aside_failures: if at.is_empty() { 0 } else { at.varint()? },
+            superseded_logs: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
         })
     }
 }
@@ -269,6 +278,8 @@ mod tests {
             damaged_files: vec!["met".to_owned()],
             silent_losses: 4,
             set_aside_files: vec!["/data/set-aside/1-after-loss.backup".to_owned()],
+            set_aside_failures: 2,
+            superseded_logs: vec!["/data/linear/0/old-1".to_owned()],
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };

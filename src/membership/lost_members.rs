@@ -12,9 +12,22 @@ use kvorum_base::id::NodeId;
 pub struct LostMembers {
     absent: BTreeSet<NodeId>,
     is_restoring: bool,
+    /// The latest epoch in a peer's handshake.
+    peer_epoch: Option<u64>,
 }
 
 impl LostMembers {
+    /// A peer's handshake has this epoch.
+    pub fn on_peer_epoch(&mut self, epoch: u64) {
+        self.peer_epoch = self.peer_epoch.max(Some(epoch));
+    }
+
+    /// Whether the topology of `epoch` tells who is absent. An empty node begins with the first one,
+    /// whose members may have left long ago.
+    pub fn is_current(&self, epoch: u64) -> bool {
+        self.peer_epoch.is_some_and(|latest| latest <= epoch)
+    }
+
     /// Records the members, and those of them that are `absent`.
     pub fn on_members(&mut self, members: &BTreeSet<NodeId>, absent: BTreeSet<NodeId>) {
         self.is_restoring |= !self.absent.is_subset(members);

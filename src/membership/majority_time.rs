@@ -14,7 +14,7 @@
 //!
 //! A single node follows its wall clock. So does a starting member until it hears a peer; it then
 //! takes the time that most clocks have reached. If it hears only one peer, a clock that the running
-//! cluster has confirmed wins over its own.
+//! cluster has confirmed wins over its own. Later, such a clock does so only if its node hears a third.
 //!
 //! All times here are offsets from this node's monotonic clock, in milliseconds.
 
@@ -61,6 +61,8 @@ struct PeerClock {
     is_skewed: bool,
     /// Whether the peer knows that it is right.
     is_confirmed: bool,
+    /// Whether the peer hears a member other than this node.
+    hears_third: bool,
 }
 
 impl PeerClock {
@@ -125,7 +127,12 @@ impl MajorityTime {
         let earlier = || self.peers.get(&peer)?.high.filter(|&high| high >= low);
         let high = sent.map(|sent| offset_of(message.wall, sent.1)).or_else(earlier);
         let (is_skewed, is_confirmed) = (message.clock_skewed, message.own.is_clock_confirmed);
-        self.peers.insert(peer, PeerClock { low, high, heard_at: now, is_skewed, is_confirmed });
+        let hears_third = message.rumours.iter().any(|it| {
+            let is_suspect = message.suspects.iter().any(|suspect| suspect.node == it.node);
+            ![me, peer].contains(&it.node) && !it.left && !is_suspect
+        });
+        let clock = PeerClock { low, high, heard_at: now, is_skewed, is_confirmed, hears_third };
+        self.peers.insert(peer, clock);
     }
 
     /// Stops counting the clock of `peer`, which is silent, was removed or has restarted.
@@ -209,6 +216,7 @@ impl MajorityTime {
 
     /// The time of a running node that was `time`.
     fn step(&mut self, time: i64, own: i64, now: MonotonicMs) -> i64 {
+        let own = self.overruled(own).unwrap_or(own);
         let (any_age, all) = (MonotonicMs(0), self.peers.len() + 1);
         let is_far = |to: i64| to.abs_diff(time) > AGREEMENT_MS;
         let wanted = self.nearest(time, own, self.majority(), any_age);
@@ -224,6 +232,15 @@ impl MajorityTime {
         }
         self.disputed_since = None;
         wanted
+    }
+
+    /// The clock that votes in place of `own`, if the only peer has a majority against it. Otherwise
+    /// the time would run with a monotonic clock that is being slewed.
+    fn overruled(&self, own: i64) -> Option<i64> {
+        let peer = self.peers.values().next().filter(|_| self.peers.len() == 1)?;
+        let nearest = own.min(peer.high.unwrap_or(i64::MAX)).max(peer.low);
+        let has_majority = peer.is_confirmed && peer.hears_third;
+        (has_majority && nearest.abs_diff(own) > AGREEMENT_MS).then_some(nearest)
     }
 
     fn majority(&self) -> usize {
@@ -264,6 +281,7 @@ mod tests {
         delay_ms: u64,
         peers_say_skewed: bool,
         peers_say_confirmed: bool,
+        peers_hear_third: bool,
     }
 
     fn wall_at(now: u64, error: i64) -> UnixMs {
@@ -290,7 +308,10 @@ mod tests {
                     ..GossipReport::default()
                 },
                 suspects: Vec::new(),
-                rumours: vec![Rumour { node: ME, version, left: false }],
+                rumours: vec![
+                    Rumour { node: ME, version, left: false },
+                    Rumour { node: NodeId(9), version, left: !self.peers_hear_third },
+                ],
             };
             self.time.on_heartbeat((ME, NodeId(peer)), &message, MonotonicMs(self.now));
         }
@@ -386,6 +407,17 @@ mod tests {
         assert_eq!(rig.run(1, -HOUR, &[0]), Some(0));
         let confirms = |error| rig.time.confirms(MonotonicMs(rig.now), wall_at(rig.now, error));
         assert_eq!([0, -HOUR].map(confirms), [true, false]);
+    }
+
+    /// The node's time and its wall clock have run ahead together.
+    #[test]
+    fn only_peer_overrules_a_fast_clock_if_it_hears_a_third() {
+        for (peers_hear_third, expected) in [(false, 4_000), (true, 0)] {
+            let mut rig = Rig { peers_say_confirmed: true, peers_hear_third, ..Rig::running(1) };
+            rig.time.source = Some(TimeSource::Monotonic(TRUE + 4_000));
+            let error = rig.run(10, 4_000, &[0]).expect("a time");
+            assert!((expected..=expected + 200).contains(&error), "{error}");
+        }
     }
 
     proptest! {

@@ -288,7 +288,7 @@ metrics! {
         Counter silent_losses: "Keys whose values this node had lost unnoticed, and has taken back \
              from the other replicas.",
         Counter set_aside_keys: "Keys that were set aside before repair dropped their values.",
-        Counter set_aside_failures: "Keys whose values repair dropped without room for a copy.",
+        Counter set_aside_failures: "Keys whose values repair dropped without room to keep a copy.",
         Gauge set_aside_bytes: "Bytes of the files of set-aside keys.",
         Gauge set_aside_files_after_loss: "Files of keys that were set aside after the loss of a disk.",
         Counter tree_buckets_checked: "Merkle tree buckets recomputed for verification.",

@@ -134,8 +134,11 @@ impl DataLimiter {
         let total = |part: fn(&StoreSize) -> usize| sizes.iter().map(part).sum::<usize>() as u64;
         let (memory, log) = (total(|size| size.memory), total(|size| size.log));
         let paged = stores.iter().map(|store| store.page_stats().0).sum();
-        // A store moves keys to disk only at its own limit, and must not evict them instead.
-        let room = if spills { higher_limit(own.memory, limits.memory) } else { limits.memory };
+        // Which keys stay in memory depends on the node's own limit. With another one than the
+        // others, it cannot tell whether they have room.
+        let differs = is_clearly_lower(own.memory, limits.memory)
+            || is_clearly_lower(limits.memory, own.memory);
+        let room = if spills && differs { 0 } else { limits.memory };
         let (memory_max, log_max) = DataLimits { memory: room, ..limits }
             .eviction_thresholds(paged, self.head_start(&topology));
         let is_near = memory > memory_max / 4 * 3 || log > log_max / 4 * 3;

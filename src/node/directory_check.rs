@@ -53,8 +53,6 @@ pub(super) struct DirectoryCheck {
     pub(super) is_actor_unique: AtomicBool,
     pub(super) history: ResumeHistory,
     pub(super) lost_members: Mutex<LostMembers>,
-    /// The latest epoch in a peer's handshake.
-    pub(super) peer_epoch: Mutex<Option<Epoch>>,
 }
 
 impl DirectoryCheck {
@@ -110,7 +108,8 @@ impl DirectoryCheck {
             self.is_actor_unique.store(true, Ordering::Release);
         }
         let Some(theirs) = &handshake.lineage else { return Ok(()) };
-        let is_disk_lost = self.is_removed_disk_lost(Some(handshake.epoch));
+        self.lost_members.lock().on_peer_epoch(handshake.epoch.0);
+        let is_disk_lost = self.poll_removed_disk();
         let own = self.learn(|own| {
             own.on_handshake(theirs, || self.has_data());
             if is_disk_lost {
@@ -160,14 +159,11 @@ impl DirectoryCheck {
         }
     }
 
-    /// Whether a member that was removed in its absence still counts as a lost disk. `peer_epoch` is
-    /// that of a new handshake.
-    fn is_removed_disk_lost(&self, peer_epoch: Option<Epoch>) -> bool {
+    /// Records which members are absent. Returns whether one that was removed in its absence still
+    /// counts as a lost disk.
+    fn poll_removed_disk(&self) -> bool {
         let (routes, mut lost) = (&self.cluster.routes, self.lost_members.lock());
-        let mut latest = self.peer_epoch.lock();
-        *latest = peer_epoch.max(*latest);
-        // An empty node begins with the first topology, whose members may have left long ago.
-        let is_current = latest.is_some_and(|epoch| epoch <= self.cluster.topology().epoch());
+        let is_current = lost.is_current(self.cluster.topology().epoch().0);
         let absent =
             self.cluster.peers().filter(|&it| is_current && !self.replication.is_linked(it));
         let absent = absent.map(|peer| routes.node(peer)).collect();
@@ -178,7 +174,7 @@ impl DirectoryCheck {
 
     /// Records a removed member's disk in the lineage, for as long as it counts as lost.
     fn review_removals(&self) -> io::Result<()> {
-        if self.is_removed_disk_lost(None) {
+        if self.poll_removed_disk() {
             self.update_lineage(|own| own.on_member_lost(*own))?;
             let is_synced = self.cluster.unsettled.read(|it| it.is_fully_synced());
             if is_synced && !self.cluster.routes.is_moving() {
@@ -363,7 +359,7 @@ impl DirectoryCheck {
     pub(super) async fn review_loop(self: Arc<Self>) {
         loop {
             sleep(REVIEW_INTERVAL).await;
-            if !self.is_removed_disk_lost(None) && self.is_settled() {
+            if !self.poll_removed_disk() && self.is_settled() {
                 continue;
             }
             let check = self.clone();

@@ -22,6 +22,7 @@ use kvorum_diagnosis::health_report::{
 use kvorum_meta::document::{RingState, TopologyChange};
 use kvorum_ring::database::Database;
 use kvorum_ring::topology::Topology;
+use kvorum_storage::log::disk::local_disk;
 use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::Node;
@@ -92,8 +93,17 @@ impl<'a> HealthProbe<'a> {
             damaged_files: engine.node_state.damaged_files.recent(),
             silent_losses: self.node.metrics.silent_losses.value(),
             set_aside_files: after_loss.map(|file| file.path.display().to_string()).collect(),
+            set_aside_failures: self.node.metrics.set_aside_failures.value(),
+            superseded_logs: if can_read { self.superseded_logs() } else { Vec::new() },
             incomplete_keys: incomplete.map(|(database, name)| (database, name.to_vec())).collect(),
         }
+    }
+
+    fn superseded_logs(&self) -> Vec<String> {
+        let groups = self.node.executor.groups.all();
+        let paths = groups.iter().filter_map(|group| group.superseded_log.lock().clone());
+        let kept = paths.filter(|path| local_disk().exists(path));
+        kept.map(|path| path.display().to_string()).collect()
     }
 
     /// A node that has lost its disk serves before it votes again.

@@ -198,7 +198,6 @@ impl Node {
                 is_actor_unique: AtomicBool::new(false),
                 history: resume_history::ResumeHistory::default(),
                 lost_members: Default::default(),
-                peer_epoch: Default::default(),
             }),
             unknown_member: tokio::sync::watch::Sender::new(None),
             regions,

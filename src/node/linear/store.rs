@@ -179,6 +179,7 @@ impl StoreLoader {
                     ?path,
                     "the group has gone on without this replica; its log was set aside"
                 );
+                *self.group.superseded_log.lock() = Some(path);
             }
             _ => {}
         }

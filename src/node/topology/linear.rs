@@ -11,6 +11,7 @@ use kvorum_runtime::task::spawn;
 
 use super::TopologyService;
 use super::commands::with_error_code;
+use super::meta_driver::REMOVED_ERROR;
 
 impl TopologyService {
     /// Runs KV.LINEAR.
@@ -57,6 +58,9 @@ impl TopologyService {
     /// Replies with each recovered group's prefix, followed by `#` and its index if it is a shard,
     /// and the member whose log it continues.
     async fn recover_groups(&self, groups: Vec<GroupView>, out: &mut Reply) -> Result<(), String> {
+        if self.cluster.config_check.is_removed() {
+            return Err(REMOVED_ERROR.to_owned());
+        }
         let mut recovered = Vec::new();
         let (topology, routes) = (self.cluster.topology(), &self.cluster.routes);
         let is_stranded = |group: &GroupView| {

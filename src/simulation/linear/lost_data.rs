@@ -151,6 +151,8 @@ fn replicas_that_return_after_a_recovery_adopt_its_history() {
         make_leader(&mut cluster, &ALL, leader);
         let both = Value::Array(vec![Value::bulk("early+late"), Value::Nil]);
         assert_eq!(run(&cluster, leader, "MGET key abandoned"), both);
+        let problems = run(&cluster, survivor, "KV.DIAGNOSE").text();
+        assert!(problems.contains(&format!("n{leader} has set aside the log")), "{problems}");
     });
 }
 

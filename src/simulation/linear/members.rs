@@ -2,6 +2,7 @@
 
 use crate::simulation::seeds::simulate;
 use crate::support::admin::{await_status, commit, launch_joiner, member_spec};
+use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
@@ -44,6 +45,14 @@ fn joined_node_takes_the_place_of_a_removed_leader() {
         until("the removed node deletes its replica", WITHIN, || {
             let left = cluster.segments(leader, "linear");
             if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+        });
+        cluster.kill(leader);
+        cluster.launch(leader);
+        until("the removed node refuses a recovery", WITHIN, || {
+            let client = Client::connect(cluster.address(leader));
+            let reply = client.and_then(|mut client| client.run("KV.LINEAR RECOVER"));
+            let text = reply.map_err(|why| why.to_string())?.text();
+            if text.contains("no longer a member") { Ok(()) } else { Err(text) }
         });
         cluster.kill(leader);
         make_leader(&mut cluster, &voters, joiner);

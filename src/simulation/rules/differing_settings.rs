@@ -12,6 +12,8 @@ use super::{EVENTUAL, QUORUM, VNODES, WITHIN, run, run_each, settle, start};
 
 const CACHE: &str = "--maxmemory 2mb --maxmemory-policy allkeys-lru";
 
+const ON_DISK: &str = "--maxdisk 1gb --maxmemory-policy allkeys-lru";
+
 /// About 3 MB.
 const PAGES: u64 = 300;
 
@@ -76,25 +78,27 @@ fn missing_maxdisk_evicts_nothing_in_a_tie() {
 }
 
 /// A cache whose keys alone exceed its memory, so that some are on disk.
-fn start_with_keys_on_disk() -> Cluster {
-    let cluster = start(3, QUORUM, "--maxmemory 1mb --maxdisk 1gb --maxmemory-policy allkeys-lru");
+fn start_with_keys_on_disk(args: &str) -> Cluster {
+    let cluster = start(3, QUORUM, &format!("--maxmemory 1mb {ON_DISK} {args}"));
     run_each(&cluster, 1, 0..6_000, &format!("SET {}:# 1", "long-name".repeat(20)));
     cluster
 }
 
 #[test]
-fn missing_maxmemory_evicts_nothing_from_a_cache_on_disk() {
+fn differing_maxmemory_evicts_nothing_from_a_cache_on_disk() {
     simulate(|| {
-        let cluster = &mut start_with_keys_on_disk();
-        restart_with(cluster, 1, "--maxdisk 1gb --maxmemory-policy allkeys-lru");
-        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000));
+        for (level, own) in [("", "0"), ("--level linear", "4")] {
+            let cluster = &mut start_with_keys_on_disk(level);
+            restart_with(cluster, 1, &format!("--maxmemory {own} {ON_DISK} {level}"));
+            assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000), "{own}");
+        }
     });
 }
 
 #[test]
 fn node_without_room_for_its_page_file_evicts_nothing() {
     simulate(|| {
-        let cluster = &mut start_with_keys_on_disk();
+        let cluster = &mut start_with_keys_on_disk("");
         assert!(cluster.terminate(1).success());
         cluster.set_disk_space(1, Some(100_000));
         cluster.launch(1);

@@ -399,6 +399,24 @@ fn disk_without_room_for_copies_does_not_stop_repair() {
     });
 }
 
+#[test]
+fn copies_that_exceed_their_share_of_maxdisk_are_counted() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "--stream-backlog-age 1 --maxdisk 20mb");
+        for nth in 0..300 {
+            run(cluster, 1, &format!("KV.QUORUM W 3 SET page:{nth} {}", random_text(10_000)));
+        }
+        cluster.partition(&[3], &[1, 2]);
+        run_each(cluster, 1, 0..300, "DEL page:#");
+        (0..2).for_each(|_| settle());
+        cluster.heal();
+        await_equal(cluster);
+        settle();
+        // A megabyte holds 200 of them at most.
+        assert!((100..300).contains(&counter(cluster, 3, "set_aside_failures")));
+    });
+}
+
 /// n3 has acknowledged writes with n1 alone. It is wiped, and n1 is removed or replaced.
 #[test]
 fn disk_that_returns_after_a_removal_and_a_replacement_is_not_erased() {

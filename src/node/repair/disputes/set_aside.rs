@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kvorum_base::id::VnodeId;
@@ -294,13 +294,21 @@ impl SetAsideFiles {
         let share = if files.is_empty() { 0 } else { self.share() };
         files.retain(|file| {
             let is_old = now.0.saturating_sub(file.created_at.0) > self.keep_ms + FILE_AGE_MAX_MS;
-            let is_removed = (is_old || size > share) && disk.remove(&file.path).is_ok();
-            if is_removed {
-                size -= file.size;
-                let reason = if is_old { "set-aside-days" } else { "their share of the disk" };
-                info!(path = %file.path.display(), reason, "removed a file of set-aside keys");
+            if !is_old && size <= share {
+                return true;
             }
-            !is_removed
+            let keys = if is_old { 0 } else { count_keys(&file.path).unwrap_or(0) };
+            if disk.remove(&file.path).is_err() {
+                return true;
+            }
+            size -= file.size;
+            self.metrics.set_aside_failures.add(keys);
+            let path = file.path.display();
+            match is_old {
+                true => info!(%path, "removed a file of set-aside keys after set-aside-days"),
+                false => warn!(%path, keys, "removed a file of set-aside keys for lack of room"),
+            }
+            false
         });
         self.publish(files);
     }
@@ -311,6 +319,11 @@ impl SetAsideFiles {
         self.metrics.set_aside_files_after_loss.set(after_loss as u64);
         *self.files.lock() = files;
     }
+}
+
+fn count_keys(path: &Path) -> io::Result<u64> {
+    let file = local_disk().open(path)?;
+    Ok(GrowingBackup::recover(BufReader::new(FileReader { file: &*file, offset: 0 }))?.keys)
 }
 
 /// Ends a file at `end`, and syncs it.

@@ -17,6 +17,7 @@ mod resend_order;
 mod session;
 pub(super) mod slot_locks;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -57,6 +58,8 @@ pub struct LinearGroup {
     session: RwLock<Option<Arc<LeaderSession>>>,
     /// The sessions of other nodes with this one.
     pub(crate) served: Arc<Mutex<ServedSessions>>,
+    /// Where this process has last set the group's log aside, although it was intact.
+    pub(crate) superseded_log: Mutex<Option<PathBuf>>,
     /// Where requests go, and the scheduler of the loaded store, if there is one.
     state: RwLock<(GroupRoute, Option<Arc<Scheduler>>)>,
 }
@@ -78,6 +81,7 @@ impl LinearGroup {
             known_commit: AtomicU64::new(0),
             session: RwLock::default(),
             served: Arc::default(),
+            superseded_log: Mutex::default(),
             state: RwLock::new((GroupRoute::Wait, None)),
             spec,
         }
