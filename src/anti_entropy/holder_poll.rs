@@ -12,7 +12,8 @@
 //! ```
 //!
 //! A holder that has every delete which the lacker may have purged keeps the value until the other
-//! replicas can vote.
+//! replicas can vote. Any other drops it, but still counts as a holder: it had the value after the
+//! lacker had purged, so it was not one of the W.
 //!
 //! Invariants: no replica decides on its own copy alone. A second replica that omits the value
 //! proves the delete, since one fault cannot explain both.
@@ -34,13 +35,15 @@ pub enum Vote {
     OmitsEarly,
     /// It has a flush marker that covers the value.
     Flushed,
+    /// It has dropped the value on the silence of one replica, while another could not vote.
+    Dropped,
 }
 
 impl Vote {
     /// The vote with this code. One of a later release counts as an abstention.
     pub fn from_code(code: u8) -> Vote {
         use Vote::*;
-        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed];
+        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Dropped];
         all.get(usize::from(code)).copied().unwrap_or(Abstains)
     }
 }
@@ -101,39 +104,51 @@ impl HolderPoll {
 
     /// Records the vote of a replica.
     pub fn on_vote(&mut self, voter: NodeId, vote: Vote) {
-        match vote {
-            Vote::Omits | Vote::OmitsEarly if voter == self.lacker => {
-                self.may_purge_early = vote == Vote::OmitsEarly;
-            }
-            _ => self.votes.push((voter, vote)),
+        if voter == self.lacker && matches!(vote, Vote::Omits | Vote::OmitsEarly) {
+            self.may_purge_early = vote == Vote::OmitsEarly;
         }
+        self.votes.push((voter, vote));
+    }
+
+    /// The vote of `voter`, if it has arrived.
+    pub fn vote_of(&self, voter: NodeId) -> Option<Vote> {
+        self.votes.iter().find(|(node, _)| *node == voter).map(|(_, vote)| *vote)
     }
 
     /// Whether the value was deleted, whatever the other replicas say.
     pub fn is_closed(&self) -> bool {
-        self.votes
-            .iter()
-            .any(|(_, it)| matches!(it, Vote::Omits | Vote::OmitsEarly | Vote::Flushed))
+        self.is_deleted(self.vote_of(self.lacker).is_some())
+    }
+
+    /// Whether two replicas omit the value independently, or one has flushed it.
+    fn is_deleted(&self, counts_lacker: bool) -> bool {
+        let omits = |(node, vote): &&(NodeId, Vote)| {
+            *node != self.lacker && matches!(vote, Vote::Omits | Vote::OmitsEarly)
+        };
+        let lacker = counts_lacker && self.vote_of(self.lacker) != Some(Vote::Dropped);
+        self.votes.iter().filter(omits).count() + usize::from(lacker) >= 2
+            || self.votes.iter().any(|(_, vote)| *vote == Vote::Flushed)
     }
 
     /// The verdict by the votes so far.
     pub fn verdict(&self, electorate: &Electorate) -> Verdict {
-        let holds = |node: NodeId| {
-            self.votes.contains(&(node, Vote::Holds))
-                || !self.may_purge_early && self.votes.contains(&(node, Vote::HoldsUnchecked))
+        let is_early =
+            self.may_purge_early || self.votes.iter().any(|(_, it)| *it == Vote::OmitsEarly);
+        let holds = |node: NodeId| match self.vote_of(node) {
+            Some(Vote::Holds | Vote::Dropped) => true,
+            Some(Vote::HoldsUnchecked) => !is_early,
+            _ => false,
         };
         let is_covered = |(members, needed): &(Vec<NodeId>, usize)| {
             members.iter().filter(|&&node| holds(node)).count() >= *needed
         };
         let holders = electorate.replicas().filter(|&node| holds(node)).count();
         let is_awaited = |node| node != self.lacker && !holds(node);
-        let purged = if self.may_purge_early { KnownDeletes::All } else { KnownDeletes::Common };
+        let purged = if is_early { KnownDeletes::All } else { KnownDeletes::Common };
         let can_wait = self.known_deletes >= purged && electorate.replicas().any(is_awaited);
         match holders {
-            _ if self.is_closed() => Verdict::Deleted,
-            2.. if !self.may_purge_early || electorate.groups.iter().all(is_covered) => {
-                Verdict::Lost
-            }
+            _ if self.is_deleted(true) => Verdict::Deleted,
+            2.. if !is_early || electorate.groups.iter().all(is_covered) => Verdict::Lost,
             1.. if can_wait => Verdict::Suspect,
             _ => Verdict::Undecided,
         }
@@ -195,6 +210,14 @@ mod tests {
     }
 
     #[test]
+    fn replica_that_has_followed_a_lacker_is_no_second_one() {
+        assert_eq!(verdict(3, &[OmitsEarly, Dropped, Holds]), Lost);
+        assert_eq!(verdict(3, &[Dropped, OmitsEarly, Holds]), Lost);
+        assert_eq!(verdict(3, &[Dropped, OmitsEarly, OmitsEarly]), Deleted);
+        assert_eq!(verdict(3, &[Abstains, OmitsEarly, Holds]), Deleted);
+    }
+
+    #[test]
     fn early_purge_is_overruled_only_in_every_group() {
         assert_eq!(verdict(3, &[OmitsEarly, Abstains, Abstains, Holds, Holds, Holds]), Undecided);
         assert_eq!(verdict(3, &[OmitsEarly, Holds, Holds, Holds, Holds, Abstains]), Lost);
@@ -208,8 +231,8 @@ mod tests {
 
     #[test]
     fn votes_keep_their_codes() {
-        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Abstains];
-        assert_eq!([0, 1, 2, 3, 4, 5, 6].map(Vote::from_code), all);
+        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Dropped, Abstains];
+        assert_eq!([0, 1, 2, 3, 4, 5, 6, 7].map(Vote::from_code), all);
         assert!(all.into_iter().all(|vote| Vote::from_code(vote as u8) == vote));
     }
 }

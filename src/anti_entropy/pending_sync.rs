@@ -255,6 +255,8 @@ pub struct PendingSync {
     non_serving: BTreeSet<VnodeId>,
     /// Vnodes that have been compared with no peer since the [start].
     uncompared: BTreeSet<VnodeId>,
+    /// Their number, and since when it has not changed.
+    start_progress: Option<(usize, MonotonicMs)>,
     /// Vnodes that this node does not serve, and whose copy may contain undelivered hints.
     absorbed_hints: BTreeSet<VnodeId>,
     moving: BTreeMap<VnodeId, u64>,
@@ -304,6 +306,7 @@ impl PendingSync {
             joining: BTreeMap::new(),
             non_serving: BTreeSet::new(),
             uncompared: BTreeSet::new(),
+            start_progress: None,
             absorbed_hints: BTreeSet::new(),
             moving: BTreeMap::new(),
             seq: SyncSeq::default(),
@@ -393,6 +396,7 @@ impl PendingSync {
             self.schedule_after_pause(out);
         }
         self.recovery.on_tick(now);
+        self.poll_start_comparison(now);
         self.poll_left_backlogs();
         self.poll_remote_repair(out);
         self.check_eligibility(out);
@@ -470,6 +474,7 @@ impl PendingSync {
             self.schedule_former_vnodes(peer, out);
         }
         out.push(Effect::StartExchange(peer));
+        self.resume_start_comparison(out);
         self.check_gap_repaired(peer, out);
         self.check_eligibility(out);
     }
@@ -601,6 +606,11 @@ impl PendingSync {
         self.peers.get(&peer).is_some_and(is_due) && !self.wal_unwritable
     }
 
+    /// Whether an exchange of `vnode` with `peer` must wait, whichever side starts it.
+    pub fn must_defer(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        self.fills_locally_first(vnode, peer) || self.awaits_streams(vnode)
+    }
+
     /// The most urgent exchanges with `peer`. `is_eligible`: whether that peer is quorum-eligible.
     pub fn urgent(
         &self,
@@ -608,7 +618,7 @@ impl PendingSync {
         is_eligible: bool,
         busy: impl Fn(VnodeId) -> bool,
     ) -> UrgentExchanges {
-        let busy = |vnode| busy(vnode) || self.fills_locally_first(vnode, peer);
+        let busy = |vnode| busy(vnode) || self.must_defer(vnode, peer);
         let wanted = |vnode: &VnodeId| {
             !busy(*vnode) && self.recovery.sources(*vnode).any(|other| other == peer)
         };

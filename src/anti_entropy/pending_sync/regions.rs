@@ -146,7 +146,7 @@ impl PendingSync {
 
     /// Whether an exchange of `vnode` with the remote `peer` should wait, because a local replica
     /// is about to supply the same data.
-    pub fn fills_locally_first(&self, vnode: VnodeId, peer: NodeId) -> bool {
+    pub(super) fn fills_locally_first(&self, vnode: VnodeId, peer: NodeId) -> bool {
         let supplies = |local: NodeId| {
             self.is_source(local)
                 && (self.recovery.sources(vnode).any(|source| source == local)

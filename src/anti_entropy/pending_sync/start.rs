@@ -2,12 +2,18 @@
 //!
 //! A log is read only at a start, so that is when a node may have lost records without noticing.
 //! It therefore compares before it serves: its next writes would hide the loss. One neighbour is
-//! enough for that, so a slow one keeps no node out.
+//! enough for that. A lagging one can still hold up any exchange, by its locks and its barriers, so
+//! the node waits only while the comparisons progress.
 
-use kvorum_base::id::NodeId;
+use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::MonotonicMs;
 
-use super::{Effect, PendingSync, StartupState, schedule_after_gap, schedule_exchange};
+use super::{
+    Effect, PendingSync, StartupState, StreamState, schedule_after_gap, schedule_exchange,
+};
+
+/// How long a starting node waits for the next comparison to finish.
+const STALLED_AFTER_MS: u64 = 3_000;
 
 impl PendingSync {
     /// The process has started; all peers are disconnected.
@@ -42,6 +48,7 @@ impl PendingSync {
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.on_declared_dead(peer, out));
         self.handshakes_done = true;
+        self.resume_start_comparison(out);
         self.check_eligibility(out);
     }
 
@@ -69,6 +76,37 @@ impl PendingSync {
             for &peer in others {
                 schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
             }
+        }
+    }
+
+    /// Whether the first exchange of `vnode` must wait for the streams. A state with writes that they
+    /// have yet to bring would be merged, and with it the silence about what its sender has lost.
+    pub(super) fn awaits_streams(&self, vnode: VnodeId) -> bool {
+        let is_catching_up =
+            |peer| self.peers.get(&peer).is_some_and(|it| it.stream == StreamState::CatchingUp);
+        self.uncompared.contains(&vnode)
+            && (!self.handshakes_done || self.local_replicas(vnode).any(is_catching_up))
+    }
+
+    /// Starts the exchanges that may have waited for the streams.
+    pub(super) fn resume_start_comparison(&self, out: &mut Vec<Effect>) {
+        if !self.uncompared.is_empty() {
+            self.start_pending_exchanges(out);
+        }
+    }
+
+    /// Stops waiting for the comparisons once none has finished for a while. They then go on while the
+    /// node serves.
+    pub(super) fn poll_start_comparison(&mut self, now: MonotonicMs) {
+        let is_new = |(left, _): &mut (usize, MonotonicMs)| *left != self.uncompared.len();
+        self.start_progress.take_if(is_new);
+        if self.uncompared.iter().all(|&vnode| self.awaits_streams(vnode)) {
+            self.start_progress = None;
+            return;
+        }
+        let (_, since) = *self.start_progress.get_or_insert((self.uncompared.len(), now));
+        if now.since(since) >= STALLED_AFTER_MS {
+            self.uncompared.clear();
         }
     }
 

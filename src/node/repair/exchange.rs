@@ -570,7 +570,7 @@ impl ExchangeService {
             return true;
         }
         let node = self.cluster.routes.node(session.peer);
-        if self.cluster.unsettled.read(|pending| pending.fills_locally_first(vnode, node))
+        if self.cluster.unsettled.read(|pending| pending.must_defer(vnode, node))
             || self.cluster.is_awaiting_heartbeats(session.peer)
         {
             return false;

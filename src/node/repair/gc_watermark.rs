@@ -438,7 +438,8 @@ impl GcService {
         drop(rising);
         // They stand for removals, which an author that has ended cannot send to the others.
         if news.authors().iter().any(|dot| self.engine.node_state.is_over(dot.actor)) {
-            self.schedule_propagation(vnode);
+            let vnodes = vnode.0..vnode.0 + 1;
+            self.pending_sync.update_for(vnodes, |it, out| it.on_orphan_watermark(vnode, out));
         }
     }
 

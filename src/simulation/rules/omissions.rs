@@ -227,15 +227,55 @@ fn restart_all_with_loss_on_n1(stop_n2: impl FnOnce(&mut Cluster)) -> Cluster {
     lose_records_where(&cluster, 1, |record| has(record, "lost"));
     [1, 2].into_iter().for_each(|node| cluster.launch(node));
     settle();
-    cluster.launch(3);
     cluster
 }
 
 #[test]
 fn holder_whose_watermark_lags_waits_for_the_third_replica() {
     simulate(|| {
-        let cluster = restart_all_with_loss_on_n1(|it| assert!(it.terminate(2).success()));
-        assert_values(&cluster, 3);
+        let cluster = &mut restart_all_with_loss_on_n1(|it| assert!(it.terminate(2).success()));
+        assert_eq!(counter(cluster, 2, "set_aside_keys"), 0);
+        cluster.launch(3);
+        assert_values(cluster, 3);
+    });
+}
+
+/// n2 stops first, so it may have missed the deletes that the others have purged without it.
+#[test]
+fn values_that_were_dropped_without_the_third_replica_return_with_it() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        write_values(cluster);
+        raise_watermarks(cluster, 1);
+        assert!(cluster.terminate(2).success());
+        (0..2).for_each(|_| raise_watermarks(cluster, 1));
+        assert!(cluster.terminate(3).success());
+        restart_without(cluster, 1, "lost");
+        cluster.launch(2);
+        settle();
+        assert!(counter(cluster, 2, "set_aside_keys") >= FILLERS);
+        cluster.launch(3);
+        assert_values(cluster, 3);
+        assert_eq!(counter(cluster, 2, "silent_losses"), 0);
+    });
+}
+
+/// The state of n3 has writes that n2 lacks, so a merge would take it for newer.
+#[test]
+fn returning_replica_gets_the_streams_before_a_damaged_peers_states() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        write_values(cluster);
+        raise_watermarks(cluster, 1);
+        assert!(cluster.terminate(2).success());
+        restart_without(cluster, 3, "lost");
+        settle();
+        ["SADD small later", "SREM small later"].iter().for_each(|it| drop(run(cluster, 1, it)));
+        cluster.partition(&[2], &[1]);
+        cluster.launch(2);
+        thread::sleep(Duration::from_millis(300));
+        cluster.heal();
+        assert_values(cluster, 3);
     });
 }
 
@@ -243,11 +283,12 @@ fn holder_whose_watermark_lags_waits_for_the_third_replica() {
 #[test]
 fn keys_that_were_dropped_on_a_damaged_peers_silence_are_reported() {
     simulate(|| {
-        let cluster = &restart_all_with_loss_on_n1(|it| it.kill(2));
+        let cluster = &mut restart_all_with_loss_on_n1(|it| it.kill(2));
+        cluster.launch(3);
         (0..2).for_each(|_| settle());
         let text = status(cluster, 1);
         assert!(text.contains("The files of n1 lacked values"), "{text}");
-        assert!(text.contains("n2 has set aside keys") && text.contains("-after-loss"), "{text}");
+        assert!(text.contains("has set aside keys") && text.contains("-after-loss"), "{text}");
     });
 }
 

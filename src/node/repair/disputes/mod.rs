@@ -12,12 +12,13 @@
 
 mod poll;
 pub(crate) mod set_aside;
+mod unconfirmed_drops;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_anti_entropy::holder_poll::{HolderPoll, KnownDeletes, Verdict};
+use kvorum_anti_entropy::holder_poll::{HolderPoll, KnownDeletes, Verdict, Vote};
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::Dot;
 use kvorum_causality::watermark::Watermark;
@@ -46,6 +47,8 @@ struct Resolution {
     drops: bool,
     /// Take the peer's values back.
     takes_back: bool,
+    /// Whether the values that it drops or takes back are [unconfirmed drops](unconfirmed_drops).
+    is_unconfirmed: bool,
 }
 
 /// The background job that resolves this node's disputes.
@@ -88,6 +91,8 @@ impl DisputeResolver {
         // The files are named and removed by the time, and a wall clock alone may be wrong.
         self.executor.cluster.time.wait_until_confirmed().await;
         loop {
+            let store = &self.executor.engine.store;
+            self.polls.drops.lock().review(|vnode| store.watermark(vnode).common());
             let (round, last) = self.queue().take_round();
             let resolver = self.clone();
             if !round.is_empty() {
@@ -123,24 +128,32 @@ impl DisputeResolver {
                 add(omission, HolderPoll::new(cluster.id(), may_purge_early, KnownDeletes::None));
             }
         }
-        let mut verdicts = self.polls.run(ballots).await.into_iter();
-        let mut verdict_on = |omission: &Omission| {
-            verdicts.by_ref().take(omission.witnesses.len()).max().unwrap_or(Verdict::Deleted)
+        let mut results = self.polls.run(ballots).await.into_iter();
+        // Also whether this node has given the vote `own` on every witness.
+        let mut verdict_on = |omission: &Omission, own: Vote| {
+            let results = results.by_ref().take(omission.witnesses.len());
+            results.fold((Verdict::Deleted, true), |(max, is_own), (verdict, vote)| {
+                (max.max(verdict), is_own && vote == Some(own))
+            })
         };
         let mut overruled = BTreeSet::new();
         let resolutions = Vec::from_iter(round.iter().map(|dispute| {
-            let drops = dispute.removal.as_ref().is_some_and(|removal| {
-                match verdict_on(&removal.omission) {
-                    Verdict::Deleted | Verdict::Undecided => true,
-                    Verdict::Suspect => false,
-                    Verdict::Lost => {
-                        overruled.insert(dispute.peer);
-                        false
-                    }
+            let removal = dispute.removal.as_ref().map(|it| verdict_on(&it.omission, Vote::Holds));
+            let rejection = dispute.rejection.as_ref().map(|it| verdict_on(it, Vote::Dropped));
+            let drops = removal.is_some_and(|(verdict, _)| match verdict {
+                Verdict::Deleted | Verdict::Undecided => true,
+                Verdict::Suspect => false,
+                Verdict::Lost => {
+                    overruled.insert(dispute.peer);
+                    false
                 }
             });
-            let takes_back = dispute.rejection.as_ref().map(&mut verdict_on) == Some(Verdict::Lost);
-            Resolution { drops, takes_back }
+            Resolution {
+                drops,
+                takes_back: matches!(rejection, Some((Verdict::Lost, _))),
+                is_unconfirmed: removal == Some((Verdict::Undecided, true))
+                    || rejection == Some((Verdict::Lost, true)),
+            }
         }));
         for peer in overruled {
             self.set_aside.on_silent_loss();
@@ -172,6 +185,18 @@ impl DisputeResolver {
         }
     }
 
+    /// Call it before the drop, so that no vote in between counts this node as a second lacker.
+    fn record_drop(&self, dispute: &Dispute, resolution: &Resolution) {
+        let Dispute { vnode, key, removal, .. } = dispute;
+        if let Some(removal) = removal
+            && resolution.drops
+            && resolution.is_unconfirmed
+        {
+            let common = self.executor.engine.store.watermark(*vnode).common();
+            self.polls.drops.lock().insert((*vnode, key), &removal.omission.witnesses, common);
+        }
+    }
+
     /// Changes the store, and returns whether all of that is in the WAL. Blocks on the disk.
     fn apply(&self, round: &[Dispute], resolutions: &[Resolution]) -> bool {
         let Executor { cluster, receiver, metrics, .. } = &*self.executor;
@@ -192,13 +217,17 @@ impl DisputeResolver {
             void.iter().map(|(dispute, _)| (dispute.vnode, dispute.peer)).collect();
         let (mut batch, mut is_done, mut taken_back) = (self.executor.batch(), true, 0);
         self.executor.begin(&mut batch);
-        for (dispute, &Resolution { drops, takes_back }) in current {
+        for (dispute, resolution @ &Resolution { drops, takes_back, is_unconfirmed }) in current {
+            self.record_drop(dispute, resolution);
             let outcome = match takes_back {
                 true => receiver.take_back(&mut batch, dispute),
                 false => Some(false),
             };
             let is_merged = !drops || receiver.merge_disputed(&mut batch, dispute);
-            taken_back += u64::from(outcome == Some(true));
+            if takes_back && outcome.is_some() {
+                self.polls.drops.lock().remove((dispute.vnode, &dispute.key));
+            }
+            taken_back += u64::from(outcome == Some(true) && !is_unconfirmed);
             is_done &= outcome.is_some() && is_merged;
             // What was taken back may include elements that were removed meanwhile.
             if outcome != Some(false) || !is_merged {

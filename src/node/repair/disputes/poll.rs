@@ -28,6 +28,7 @@ use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::time::{Instant, timeout};
 use kvorum_value::omission::{Witness, with_watermark};
 
+use super::unconfirmed_drops::UnconfirmedDrops;
 use crate::cluster::capabilities::Capability;
 use crate::common::batch::Batch;
 use crate::request::Executor;
@@ -79,16 +80,20 @@ pub(crate) struct PollService {
     last_id: AtomicU64,
     replies: Mutex<AwaitedVotes>,
     replied: Notify,
+    pub(super) drops: Mutex<UnconfirmedDrops>,
 }
 
 impl PollService {
     pub(super) fn new(executor: &Arc<Executor>) -> PollService {
-        let (last_id, replies) = (AtomicU64::new(0), Mutex::default());
-        PollService { executor: executor.clone(), last_id, replies, replied: Notify::new() }
+        let (last_id, replies, replied, drops) = Default::default();
+        PollService { executor: executor.clone(), last_id, replies, replied, drops }
     }
 
-    /// Polls the replicas, and returns the verdict on each ballot.
-    pub(super) async fn run(self: &Arc<PollService>, mut ballots: Vec<Ballot>) -> Vec<Verdict> {
+    /// Polls the replicas, and returns the verdict and this node's vote on each ballot.
+    pub(super) async fn run(
+        self: &Arc<PollService>,
+        mut ballots: Vec<Ballot>,
+    ) -> Vec<(Verdict, Option<Vote>)> {
         let cluster = &self.executor.cluster;
         let mut electorates = BTreeMap::<VnodeId, Electorate>::new();
         cluster.unsettled.read(|pending| {
@@ -107,11 +112,16 @@ impl PollService {
             let sent = peers.filter_map(|peer| {
                 let node = cluster.routes.node(peer);
                 let is_voter = |vnode| electorates[&vnode].replicas().any(|other| other == node);
-                self.send(peer, &ballots, |it| !it.poll.is_closed() && is_voter(it.vnode))
+                let is_open =
+                    |it: &Ballot| it.poll.verdict(&electorates[&it.vnode]) != Verdict::Deleted;
+                self.send(peer, &ballots, |it| is_voter(it.vnode) && is_open(it))
             });
             self.collect_votes(Vec::from_iter(sent), &mut ballots).await;
         }
-        ballots.iter().map(|ballot| ballot.poll.verdict(&electorates[&ballot.vnode])).collect()
+        let result = |Ballot { vnode, poll, .. }: &Ballot| {
+            (poll.verdict(&electorates[vnode]), poll.vote_of(cluster.id()))
+        };
+        ballots.iter().map(result).collect()
     }
 
     /// Asks `peer` about the ballots that are `wanted`, if there are any and it can vote.
@@ -230,6 +240,9 @@ impl PollService {
             }
             true => Vote::Holds,
             false if !known.contains(witness.dot) => Vote::Abstains,
+            false if self.drops.lock().contains((vnode, key), witness, watermark.common()) => {
+                Vote::Dropped
+            }
             false if watermark.has_authors() => Vote::OmitsEarly,
             false => Vote::Omits,
         }

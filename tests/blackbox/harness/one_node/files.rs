@@ -112,9 +112,14 @@ fn unnoticed_loss(trial: &mut Trial<'_>) -> Result<(), String> {
     bounds.for_each(|path| testbed.remove_file(victim, &path));
     trial.ledger.rules().allows_stale_reads = true;
     stopped.iter().filter(|&&id| id != late).try_for_each(|&id| trial.start(id))?;
+    // The promise excludes such damage to a key of which another replica has missed writes.
+    if stopped.contains(&late) {
+        trial.serve(2 * GC_ROUND_S);
+        trial.start(late)?;
+        trial.converge()?;
+    }
     trial.resume_clients();
-    trial.serve(2 * GC_ROUND_S);
-    if stopped.contains(&late) { trial.start(late) } else { Ok(()) }
+    Ok(())
 }
 
 /// One of these files. Half of the time it is a segment, and a large one more likely.

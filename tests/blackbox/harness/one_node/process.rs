@@ -8,13 +8,14 @@ use crate::platform::{Instant, thread};
 
 use super::fault::Fault;
 use super::ledger::ClientMode;
+use super::setup::Setup;
 use super::trial::{GC_ROUND_S, LONG_FAULT_S, Trial};
 
 pub(super) const FAULTS: &[Fault] = &[
     Fault::new("killed", killed),
     Fault::new("frozen", frozen),
     Fault::new("starved", starved),
-    Fault::new("lagging-at-restart", lagging_at_restart),
+    Fault::new("lagging-at-restart", lagging_at_restart).only_if(Setup::has_one_coordinator),
     Fault::new("started-first", |trial| start_before_others(trial, 1)),
     Fault::new("started-alone", |trial| start_before_others(trial, LONG_FAULT_S)),
     Fault::new("started-last", started_last),
@@ -50,6 +51,11 @@ fn starved(trial: &mut Trial<'_>) -> Result<(), String> {
 
 /// The victim is far behind while another node restarts, which must serve without waiting for it.
 fn lagging_at_restart(trial: &mut Trial<'_>) -> Result<(), String> {
+    // A coordinator's last writes must be awaited, however slowly they come.
+    if trial.coordinator() == Some(trial.victim) {
+        trial.victim = trial.witness();
+        trial.have_been_away.insert(trial.victim);
+    }
     trial.nodes.testbed.set_rate(trial.victim, Some(16 << 10));
     trial.set_victim_client(ClientMode::Stopped);
     trial.write_large_values(1 << 20);

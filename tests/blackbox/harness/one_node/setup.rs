@@ -42,6 +42,10 @@ impl Setup {
         !self.is_linear()
     }
 
+    pub(super) fn has_one_coordinator(&self) -> bool {
+        self.layout == "together"
+    }
+
     pub(super) fn launch(self, seed: u64) -> Launch {
         let Setup { level, layout, nodes: size, regions, is_home_any } = self;
         let home = if is_home_any { "--home any" } else { "" };
