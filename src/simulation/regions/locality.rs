@@ -190,8 +190,9 @@ fn keys_that_expire_behind_a_slow_wan_leave_no_growing_tombstones() {
                 thread::sleep(Duration::from_secs(20));
                 let stored = [1, 2, 4, 5].map(|node| number(cluster, node, "memory", "hot_keys"));
 
-                // 2,000 keys are alive, and a pass over all vnodes takes a minute or two.
-                assert!(stored.iter().all(|count| *count < 18_000), "{stored:?}");
+                // A pass over all vnodes takes up to three minutes: it also carries the expired keys
+                // that wait for a proof. Without it, each region would keep 100 more every second.
+                assert!(stored.iter().all(|count| *count < 32_000), "{stored:?}");
             }
         });
     });

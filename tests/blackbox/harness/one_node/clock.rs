@@ -63,6 +63,8 @@ fn at_cluster_start(trial: &mut Trial<'_>) -> Result<(), String> {
     let sign = if trial.setup.is_linear() { 1 } else { trial.pick(&[1, -1]) };
     let offset_s = sign * trial.pick(&OFFSETS_S[2..]);
     set_offset(trial, offset_s);
+    // In a larger cluster the two may have no replica of a key, and write as its fallback replicas.
+    trial.ledger.rules().allows_stale_reads |= trial.setup.level == "eventual" && ids.len() > 3;
     first.iter().try_for_each(|&id| trial.start(id))?;
     trial.serve(GC_ROUND_S);
     ids.into_iter().filter(|id| !first.contains(id)).try_for_each(|id| trial.start(id))?;
