@@ -73,6 +73,8 @@ impl PendingSyncDriver {
 
     /// Handles a change of this node's quorum eligibility.
     fn on_eligibility_changed(&self) {
+        // A timer may have ended the wait for the comparisons after a start, in all vnodes.
+        self.cluster.update_pending_sync(0..self.cluster.routes.vnodes(), |_, _| {});
         let (is_eligible, lacking) = self
             .cluster
             .unsettled

@@ -98,14 +98,17 @@ fn differing_maxmemory_evicts_nothing_from_a_cache_on_disk() {
 #[test]
 fn node_without_room_for_its_page_file_evicts_nothing() {
     simulate(|| {
-        let cluster = &mut start_with_keys_on_disk("");
-        assert!(cluster.terminate(1).success());
-        cluster.set_disk_space(1, Some(100_000));
-        cluster.launch(1);
-        (0..2).for_each(|_| settle());
-        cluster.set_disk_space(1, None);
-        settle();
-        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000));
+        // The log must fit, so that the node coordinates.
+        for free in [500_000, 1_200_000, 2_400_000] {
+            let cluster = &mut start_with_keys_on_disk("");
+            assert!(cluster.terminate(1).success());
+            cluster.set_disk_space(1, Some(free));
+            cluster.launch(1);
+            settle();
+            cluster.set_disk_space(1, None);
+            settle();
+            assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000), "{free}");
+        }
     });
 }
 

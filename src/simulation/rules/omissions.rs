@@ -260,6 +260,23 @@ fn values_that_were_dropped_without_the_third_replica_return_with_it() {
     });
 }
 
+/// n4 loses records while n6 is away, so its region has too few holders, and the others drop them.
+#[test]
+fn values_that_another_region_has_dropped_return_with_the_third_replica() {
+    simulate(|| {
+        let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+        let cluster = &mut Cluster::with(options.args(&format!("--vnodes {VNODES} --home us")));
+        write_values(cluster);
+        raise_watermarks(cluster, 4);
+        assert!(cluster.terminate(6).success());
+        raise_watermarks(cluster, 4);
+        restart_without(cluster, 4, "lost");
+        settle();
+        cluster.launch(6);
+        assert_values(cluster, 6);
+    });
+}
+
 /// The state of n3 has writes that n2 lacks, so a merge would take it for newer.
 #[test]
 fn returning_replica_gets_the_streams_before_a_damaged_peers_states() {

@@ -6,7 +6,7 @@
 //!   Votes   id u64 │ { vote u8 } …
 //! ```
 //!
-//! A poll goes to the own region first, because one replica that knows of the delete ends it. No
+//! A poll goes to the own region first, because two replicas that know of the delete end it. No
 //! answer depends on an exchange, so polls that cross cannot wait for each other.
 
 use std::collections::BTreeMap;
@@ -112,9 +112,7 @@ impl PollService {
             let sent = peers.filter_map(|peer| {
                 let node = cluster.routes.node(peer);
                 let is_voter = |vnode| electorates[&vnode].replicas().any(|other| other == node);
-                let is_open =
-                    |it: &Ballot| it.poll.verdict(&electorates[&it.vnode]) != Verdict::Deleted;
-                self.send(peer, &ballots, |it| is_voter(it.vnode) && is_open(it))
+                self.send(peer, &ballots, |it| !it.poll.is_closed() && is_voter(it.vnode))
             });
             self.collect_votes(Vec::from_iter(sent), &mut ballots).await;
         }
