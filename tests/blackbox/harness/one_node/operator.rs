@@ -50,6 +50,13 @@ pub(super) fn replace_member(
     let commit = format!("KV.CLUSTER COMMIT {change}");
     trial.insist(witness, &commit)?;
     trial.attempt(witness, &commit);
+    // A member that has not heard of the change yet would ask the group to admit the joiner again.
+    for id in trial.nodes.ids().into_iter().filter(|id| ![leaver, joiner].contains(id)) {
+        eventually("the members know the joiner", WITHIN, || {
+            let status = trial.nodes.request(id, "KV.CLUSTER STATUS")?.text();
+            if status.contains(&format!("\"n{joiner} ")) { Ok(()) } else { Err(status) }
+        })?;
+    }
     trial.launch(joiner)?;
     eventually("the change ends", WITHIN, || {
         let status = trial.nodes.request(witness, "KV.CLUSTER STATUS")?.text();
