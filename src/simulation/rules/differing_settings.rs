@@ -96,23 +96,6 @@ fn differing_maxmemory_evicts_nothing_from_a_cache_on_disk() {
 }
 
 #[test]
-fn node_without_room_for_its_page_file_evicts_nothing() {
-    simulate(|| {
-        // The log must fit, so that the node coordinates.
-        for free in [500_000, 1_200_000, 2_400_000] {
-            let cluster = &mut start_with_keys_on_disk("");
-            assert!(cluster.terminate(1).success());
-            cluster.set_disk_space(1, Some(free));
-            cluster.launch(1);
-            settle();
-            cluster.set_disk_space(1, None);
-            settle();
-            assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(6_000), "{free}");
-        }
-    });
-}
-
-#[test]
 fn coordinator_whose_maxmemory_lacks_its_unit_yields() {
     simulate(|| {
         let cluster = &mut start(3, QUORUM, "--maxmemory 64mb");

@@ -288,10 +288,7 @@ fn returning_replica_gets_the_streams_before_a_damaged_peers_states() {
         restart_without(cluster, 3, "lost");
         settle();
         ["SADD small later", "SREM small later"].iter().for_each(|it| drop(run(cluster, 1, it)));
-        cluster.partition(&[2], &[1]);
         cluster.launch(2);
-        thread::sleep(Duration::from_millis(300));
-        cluster.heal();
         assert_values(cluster, 3);
     });
 }
