@@ -144,7 +144,7 @@ impl HistoryClaim {
             && other.history.ids.len() > 1
     }
 
-    /// Whether this claim and `second` to the node `receiver` show that their senders began anew
+    /// Whether this claim and `second` to the node `receiver` show that their senders began empty
     /// together, and have yet to meet it.
     pub fn is_new_cluster_with(&self, second: &HistoryClaim, receiver: NodeId) -> bool {
         self.node != second.node

@@ -72,7 +72,7 @@ impl KnownClaims {
         self.others.get(&node).is_some_and(|(claim, _)| self.rejects(claim))
     }
 
-    /// Expects a first meeting with the sender of `claim`, if a second node has begun anew with it.
+    /// Expects a first meeting with the sender of `claim`, if a second node has begun empty with it.
     fn await_new_cluster(&mut self, claim: &HistoryClaim) {
         let heard = self.others.values().filter(|(_, heard_at)| heard_at.elapsed() < SILENCE_MAX);
         let seconds = heard.filter(|(second, _)| {
