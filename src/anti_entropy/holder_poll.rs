@@ -12,7 +12,8 @@
 //! ```
 //!
 //! A holder that has every delete which the lacker may have purged keeps the value until the other
-//! replicas can vote. Any other drops it, but still counts as a holder: it had the value after the
+//! replicas can vote. A lacker that has just started takes it back meanwhile, but still counts as a
+//! lacker. Any other holder drops it, but still counts as a holder: it had the value after the
 //! lacker had purged, so it was not one of the W.
 //!
 //! Invariants: no replica decides on its own copy alone. A second replica that omits the value
@@ -37,13 +38,15 @@ pub enum Vote {
     Flushed,
     /// It has dropped the value on the silence of one replica, while another could not vote.
     Dropped,
+    /// It has the value, and every delete that the asking lacker may have purged.
+    Keeps,
 }
 
 impl Vote {
     /// The vote with this code. One of a later release counts as an abstention.
     pub fn from_code(code: u8) -> Vote {
         use Vote::*;
-        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Dropped];
+        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Dropped, Keeps];
         all.get(usize::from(code)).copied().unwrap_or(Abstains)
     }
 }
@@ -75,7 +78,7 @@ impl Electorate {
     }
 }
 
-/// Which of the deletes that the lacker may have purged the polling holder is sure to have.
+/// Which of the deletes that the lacker may have purged a holder is sure to have.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum KnownDeletes {
     /// It may have missed any of them.
@@ -84,6 +87,13 @@ pub enum KnownDeletes {
     Common,
     /// Also those below its author watermarks.
     All,
+}
+
+impl KnownDeletes {
+    /// Whether no purged delete can be missing. `is_early`: the lacker has author watermarks.
+    pub fn has_all_purged(self, is_early: bool) -> bool {
+        self >= if is_early { KnownDeletes::All } else { KnownDeletes::Common }
+    }
 }
 
 /// The votes on one value.
@@ -135,7 +145,7 @@ impl HolderPoll {
         let is_early =
             self.may_purge_early || self.votes.iter().any(|(_, it)| *it == Vote::OmitsEarly);
         let holds = |node: NodeId| match self.vote_of(node) {
-            Some(Vote::Holds | Vote::Dropped) => true,
+            Some(Vote::Holds | Vote::Dropped | Vote::Keeps) => true,
             Some(Vote::HoldsUnchecked) => !is_early,
             _ => false,
         };
@@ -144,8 +154,9 @@ impl HolderPoll {
         };
         let holders = electorate.replicas().filter(|&node| holds(node)).count();
         let is_awaited = |node| node != self.lacker && !holds(node);
-        let purged = if is_early { KnownDeletes::All } else { KnownDeletes::Common };
-        let can_wait = self.known_deletes >= purged && electorate.replicas().any(is_awaited);
+        let is_kept = self.known_deletes.has_all_purged(is_early)
+            || self.votes.iter().any(|(_, it)| *it == Vote::Keeps);
+        let can_wait = is_kept && electorate.replicas().any(is_awaited);
         match holders {
             _ if self.is_deleted(true) => Verdict::Deleted,
             2.. if !is_early || electorate.groups.iter().all(is_covered) => Verdict::Lost,

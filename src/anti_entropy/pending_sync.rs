@@ -47,6 +47,7 @@ mod topology;
 use last_writes::LastWrites;
 use partial_repair::RepairStatus;
 use remote_repair::RemoteRepair;
+use start::StartProgress;
 
 /// A sequence number that orders the events which make exchanges pending.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -76,6 +77,8 @@ pub enum Effect {
     EligibilityChanged,
     /// [`PendingSync::is_far_behind`] has changed.
     FarBehindChanged,
+    /// A timer has settled vnodes.
+    VnodesSettled,
 }
 
 /// A finished exchange of one vnode.
@@ -255,8 +258,7 @@ pub struct PendingSync {
     non_serving: BTreeSet<VnodeId>,
     /// Vnodes that have been compared with no peer since the [start].
     uncompared: BTreeSet<VnodeId>,
-    /// Their number, and since when it has not changed.
-    start_progress: Option<(usize, MonotonicMs)>,
+    start_progress: StartProgress,
     /// Vnodes that this node does not serve, and whose copy may contain undelivered hints.
     absorbed_hints: BTreeSet<VnodeId>,
     moving: BTreeMap<VnodeId, u64>,
@@ -306,7 +308,7 @@ impl PendingSync {
             joining: BTreeMap::new(),
             non_serving: BTreeSet::new(),
             uncompared: BTreeSet::new(),
-            start_progress: None,
+            start_progress: StartProgress::NotBegun,
             absorbed_hints: BTreeSet::new(),
             moving: BTreeMap::new(),
             seq: SyncSeq::default(),
@@ -396,7 +398,7 @@ impl PendingSync {
             self.schedule_after_pause(out);
         }
         self.recovery.on_tick(now);
-        self.poll_start_comparison(now);
+        self.poll_start_comparison(now, out);
         self.poll_left_backlogs();
         self.poll_remote_repair(out);
         self.check_eligibility(out);
@@ -683,7 +685,10 @@ impl PendingSync {
     /// An exchange or a repair brought writes whose author can no longer replicate them, so this
     /// node passes them on.
     pub fn on_orphan_writes(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
-        let unsettles = !self.quorums.remote.is_home_any(vnode);
+        self.pass_on(vnode, !self.quorums.remote.is_home_any(vnode), out);
+    }
+
+    fn pass_on(&mut self, vnode: VnodeId, unsettles: bool, out: &mut Vec<Effect>) {
         for &peer in self.other_replicas.get(&vnode).into_iter().flatten() {
             schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, unsettles);
         }
@@ -859,7 +864,7 @@ impl PendingSync {
             StreamState::Disconnected | StreamState::CatchingUp => true,
             StreamState::CaughtUp => {
                 state.unsettling.contains_key(&vnode)
-                    || self.uncompared.contains(&vnode) && state.pending.contains_key(&vnode)
+                    || self.awaits_comparison(vnode) && state.pending.contains_key(&vnode)
             }
             StreamState::DeclaredDead { .. } => false,
         })

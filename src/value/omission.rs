@@ -101,8 +101,8 @@ pub struct Omission {
     pub required: CausalContext,
     /// Whether the lacker has writes that the holder has not.
     pub has_new_writes: bool,
-    /// When the oldest omitted value was written.
-    pub oldest: Hlc,
+    /// When the oldest and the newest omitted value were written.
+    pub written_at: RangeInclusive<Hlc>,
 }
 
 /// One replica's state of a key.
@@ -154,17 +154,20 @@ impl OmissionSearch<'_> {
             true => doubts_context && is_below(dot) && can_judge(dot),
             false => lacker.watermark.covers(dot),
         };
-        let (mut oldest, mut witnesses) = (None::<Hlc>, SmallVec::<[Witness; 2]>::new());
+        let (mut times, mut witnesses) = (None::<(Hlc, Hlc)>, SmallVec::<[Witness; 2]>::new());
         self.for_each_missing(now, &is_claimed, &mut |witness| {
-            oldest = Some(oldest.map_or(witness.dot.hlc, |it| it.min(witness.dot.hlc)));
+            let at = witness.dot.hlc;
+            times =
+                Some(times.map_or((at, at), |(oldest, newest)| (oldest.min(at), newest.max(at))));
             if can_judge(witness.dot) && witnesses.first() != Some(&witness) {
                 witnesses.truncate(1);
                 witnesses.push(witness);
             }
         });
         let is_in_context = witnesses.iter().any(|witness| theirs.contains(witness.dot));
-        let required = || if is_in_context { theirs.clone() } else { CausalContext::new() };
-        oldest.map(|oldest| Omission { witnesses, required: required(), has_new_writes, oldest })
+        let (oldest, newest) = times?;
+        let required = if is_in_context { theirs.clone() } else { CausalContext::new() };
+        Some(Omission { witnesses, required, has_new_writes, written_at: oldest..=newest })
     }
 
     /// Visits the holder's values at `now` that the lacker lacks, of those that `is_claimed`.

@@ -7,7 +7,7 @@ use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::Hlc;
 use kvorum_causality::watermark::Watermark;
 
-use super::{Effect, PeerSync, PendingSync, StreamState, SyncSeq, schedule_exchange};
+use super::{Effect, PeerSync, PendingSync, StreamState, SyncSeq};
 
 impl PendingSync {
     /// What this node may report of `vnode`, whose writes up to `sent` are in the streams.
@@ -73,10 +73,7 @@ impl PendingSync {
     /// This node has adopted the watermark of an author that has ended, and passes it on. A write
     /// quorum has those removals, so no request waits for that.
     pub fn on_orphan_watermark(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
-        for &peer in self.other_replicas.get(&vnode).into_iter().flatten() {
-            schedule_exchange(&mut self.peers, vnode, peer, &mut self.seq, false);
-        }
-        self.start_pending_exchanges(out);
+        self.pass_on(vnode, false, out);
     }
 
     /// The common watermarks are void, so no running exchange may restore one. Each peer may have

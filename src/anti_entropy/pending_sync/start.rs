@@ -15,6 +15,17 @@ use super::{
 /// How long a starting node waits for the next comparison to finish.
 const STALLED_AFTER_MS: u64 = 3_000;
 
+/// How the comparisons after a start progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum StartProgress {
+    /// None can run yet.
+    NotBegun,
+    /// So many have been left since this time.
+    Left(usize, MonotonicMs),
+    /// The node serves without waiting for the rest.
+    Stalled,
+}
+
 impl PendingSync {
     /// The process has started; all peers are disconnected.
     pub fn on_start(&mut self, startup: &StartupState, now: MonotonicMs, out: &mut Vec<Effect>) {
@@ -84,7 +95,7 @@ impl PendingSync {
     pub(super) fn awaits_streams(&self, vnode: VnodeId) -> bool {
         let is_catching_up =
             |peer| self.peers.get(&peer).is_some_and(|it| it.stream == StreamState::CatchingUp);
-        self.uncompared.contains(&vnode)
+        self.awaits_comparison(vnode)
             && (!self.handshakes_done || self.local_replicas(vnode).any(is_catching_up))
     }
 
@@ -97,17 +108,32 @@ impl PendingSync {
 
     /// Stops waiting for the comparisons once none has finished for a while. They then go on while the
     /// node serves.
-    pub(super) fn poll_start_comparison(&mut self, now: MonotonicMs) {
-        let is_new = |(left, _): &mut (usize, MonotonicMs)| *left != self.uncompared.len();
-        self.start_progress.take_if(is_new);
-        if self.uncompared.iter().all(|&vnode| self.awaits_streams(vnode)) {
-            self.start_progress = None;
-            return;
-        }
-        let (_, since) = *self.start_progress.get_or_insert((self.uncompared.len(), now));
-        if now.since(since) >= STALLED_AFTER_MS {
-            self.uncompared.clear();
-        }
+    pub(super) fn poll_start_comparison(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        let left = self.uncompared.len();
+        self.start_progress = match self.start_progress {
+            StartProgress::Stalled => return,
+            _ if self.uncompared.iter().all(|&it| self.awaits_streams(it)) => {
+                StartProgress::NotBegun
+            }
+            StartProgress::Left(before, since) if before == left => {
+                if now.since(since) < STALLED_AFTER_MS {
+                    return;
+                }
+                out.push(Effect::VnodesSettled);
+                StartProgress::Stalled
+            }
+            _ => StartProgress::Left(left, now),
+        };
+    }
+
+    /// Whether `vnode` has been compared with no peer since this node read its log.
+    pub fn is_uncompared(&self, vnode: VnodeId) -> bool {
+        self.uncompared.contains(&vnode)
+    }
+
+    /// The same, and requests still wait for that.
+    pub(super) fn awaits_comparison(&self, vnode: VnodeId) -> bool {
+        self.start_progress != StartProgress::Stalled && self.is_uncompared(vnode)
     }
 
     /// Whether the next process must [start unchecked](StartupState::is_unchecked) too.

@@ -62,6 +62,9 @@ impl PendingSyncDriver {
                 }
                 Effect::GapRepaired { peer, after } => self.send_settled(peer, after),
                 Effect::EligibilityChanged => self.on_eligibility_changed(),
+                Effect::VnodesSettled => {
+                    self.cluster.update_pending_sync(0..self.cluster.routes.vnodes(), |_, _| {});
+                }
                 Effect::FarBehindChanged => {
                     self.cluster.update_local_state(&self.engine);
                     self.replication.broadcast_status(&self.engine);
@@ -73,8 +76,6 @@ impl PendingSyncDriver {
 
     /// Handles a change of this node's quorum eligibility.
     fn on_eligibility_changed(&self) {
-        // A timer may have ended the wait for the comparisons after a start, in all vnodes.
-        self.cluster.update_pending_sync(0..self.cluster.routes.vnodes(), |_, _| {});
         let (is_eligible, lacking) = self
             .cluster
             .unsettled

@@ -196,6 +196,61 @@ fn holder_that_has_missed_no_delete_waits_for_the_third_replica() {
     });
 }
 
+/// A write folds the lost ones into its key's version vector, so that they look removed.
+#[test]
+fn writes_while_the_third_replica_is_away_hide_no_loss() {
+    simulate(|| {
+        for (contract, node, restarts_both) in
+            [(EVENTUAL, 1, false), (QUORUM, 2, false), (QUORUM, 1, true)]
+        {
+            let cluster = &mut start(3, contract, "--stream-backlog-age 1");
+            write_values(cluster);
+            raise_watermarks(cluster, 1);
+            assert!(cluster.terminate(3).success());
+            if restarts_both {
+                assert!(cluster.terminate(2).success());
+            }
+            restart_without(cluster, node, "lost");
+            if restarts_both {
+                cluster.launch(2);
+            }
+            settle();
+            assert_eq!(run(cluster, node, "SCARD small"), Value::Integer(3));
+            for _ in 0..2 {
+                for key in ["small", "large"] {
+                    run(cluster, 1, &format!("SADD {key} later"));
+                    run(cluster, 1, &format!("SREM {key} later"));
+                }
+                raise_watermarks(cluster, 1);
+            }
+            cluster.launch(3);
+            assert_values(cluster, 3);
+            assert!(counter(cluster, node, "silent_losses") > 0);
+        }
+    });
+}
+
+/// n1 cannot tell whether it has lost the values, or n2 their deletes.
+#[test]
+fn values_that_were_taken_back_without_the_third_replica_go_with_its_vote() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        run_each(cluster, 1, 0..FILLERS, "SET filler:# value");
+        run_each(cluster, 1, 0..FILLERS, "DEL filler:#");
+        raise_watermarks(cluster, 1);
+        (1..=3).for_each(|node| assert!(cluster.terminate(node).success()));
+        lose_records_where(cluster, 2, |record| has(record, "filler") && !has(record, "value"));
+        [1, 2].into_iter().for_each(|node| cluster.launch(node));
+        settle();
+        assert_ne!(replica_size(cluster, 1), Value::Integer(0));
+        cluster.launch(3);
+        settle();
+        await_equal(cluster);
+        assert_eq!(replica_size(cluster, 3), Value::Integer(0));
+        assert_eq!(counter(cluster, 1, "silent_losses"), 0);
+    });
+}
+
 #[test]
 fn cache_with_room_overrules_a_replica_that_returns_damaged() {
     simulate(|| {
@@ -293,11 +348,14 @@ fn returning_replica_gets_the_streams_before_a_damaged_peers_states() {
     });
 }
 
-/// After a crash, n2 cannot tell its directory from a snapshot that has missed deletes.
+/// After a crash, n2 cannot tell its directory from a snapshot that has missed deletes. A restart
+/// makes it forget what it has dropped.
 #[test]
 fn keys_that_were_dropped_on_a_damaged_peers_silence_are_reported() {
     simulate(|| {
         let cluster = &mut restart_all_with_loss_on_n1(|it| it.kill(2));
+        assert!(cluster.terminate(2).success());
+        cluster.launch(2);
         cluster.launch(3);
         (0..2).for_each(|_| settle());
         let text = status(cluster, 1);

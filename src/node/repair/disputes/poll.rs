@@ -2,9 +2,11 @@
 //! [`kvorum_anti_entropy::holder_poll`].
 //!
 //! ```text
-//!   Poll    id u64 │ { vnode u16 │ key, varint-prefixed │ witness │ required context } …
+//!   Poll    id u64 │ { vnode u16 │ key, varint-prefixed │ witness │ required context │ purged } …
 //!   Votes   id u64 │ { vote u8 } …
 //! ```
+//!
+//! `purged` is varint-prefixed: the watermark of a lacker that has just started, and otherwise empty.
 //!
 //! A poll goes to the own region first, because two replicas that know of the delete end it. No
 //! answer depends on an exchange, so polls that cross cannot wait for each other.
@@ -16,10 +18,12 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use kvorum_anti_entropy::holder_poll::{Electorate, HolderPoll, Verdict, Vote};
+use kvorum_anti_entropy::holder_poll::{Electorate, HolderPoll, KnownDeletes, Verdict, Vote};
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_base::time::Dot;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_causality::context::CausalContext;
+use kvorum_causality::watermark::Watermark;
 use kvorum_peer::message::Message;
 use kvorum_peer::outbox::Outbox;
 use kvorum_runtime::error;
@@ -28,9 +32,10 @@ use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::time::{Instant, timeout};
 use kvorum_value::omission::{Witness, with_watermark};
 
-use super::unconfirmed_drops::UnconfirmedDrops;
+use super::unconfirmed_changes::UnconfirmedChanges;
 use crate::cluster::capabilities::Capability;
 use crate::common::batch::Batch;
+use crate::repair::gc_watermark::GcService;
 use crate::request::Executor;
 
 /// A replica that keeps its link and does not answer for this long abstains.
@@ -51,6 +56,7 @@ impl Ballot {
         (vnode, key): (VnodeId, &[u8]),
         witness: &Witness,
         required: &CausalContext,
+        purged: Option<&Watermark>,
         poll: HolderPoll,
     ) -> Ballot {
         let mut question = Vec::new();
@@ -58,6 +64,7 @@ impl Ballot {
         question.put_bytes(key);
         witness.encode(&mut question);
         required.encode(&mut question);
+        question.put_bytes(&purged.map(Watermark::encode).unwrap_or_default());
         Ballot { vnode, question, poll }
     }
 }
@@ -77,16 +84,24 @@ type AwaitedVotes = BTreeMap<(u64, MemberIndex), Option<Vec<u8>>>;
 /// Runs this node's polls, and answers those of its peers.
 pub(crate) struct PollService {
     executor: Arc<Executor>,
+    gc: Arc<GcService>,
     last_id: AtomicU64,
     replies: Mutex<AwaitedVotes>,
     replied: Notify,
-    pub(super) drops: Mutex<UnconfirmedDrops>,
+    pub(super) changes: Mutex<UnconfirmedChanges>,
 }
 
 impl PollService {
-    pub(super) fn new(executor: &Arc<Executor>) -> PollService {
-        let (last_id, replies, replied, drops) = Default::default();
-        PollService { executor: executor.clone(), last_id, replies, replied, drops }
+    pub(super) fn new(executor: &Arc<Executor>, gc: &Arc<GcService>) -> PollService {
+        let (last_id, replies, replied, changes) = Default::default();
+        PollService {
+            executor: executor.clone(),
+            gc: gc.clone(),
+            last_id,
+            replies,
+            replied,
+            changes,
+        }
     }
 
     /// Polls the replicas, and returns the verdict and this node's vote on each ballot.
@@ -102,8 +117,8 @@ impl PollService {
             }
         });
         let questions = Vec::from_iter(ballots.iter().flat_map(|it| &it.question).copied());
-        let service = self.clone();
-        let own = spawn_blocking(move || service.vote_on_all(&questions)).await;
+        let (service, me) = (self.clone(), cluster.id());
+        let own = spawn_blocking(move || service.vote_on_all(me, &questions)).await;
         for (ballot, code) in ballots.iter_mut().zip(own.into_iter().flatten().flatten()) {
             ballot.poll.on_vote(cluster.id(), Vote::from_code(code));
         }
@@ -184,9 +199,10 @@ impl PollService {
     pub(crate) fn on_poll(self: &Arc<PollService>, peer: MemberIndex, body: &[u8]) {
         let Some(link) = self.executor.replication.outbox(peer) else { return };
         let (service, body) = (self.clone(), body.to_vec());
+        let asker = self.executor.cluster.routes.node(peer);
         spawn_blocking(move || {
             let (id, questions) = body.split_at(size_of::<u64>().min(body.len()));
-            let votes = service.vote_on_all(questions).unwrap_or_else(|why| {
+            let votes = service.vote_on_all(asker, questions).unwrap_or_else(|why| {
                 error!(%why, "a peer sent an unreadable poll; abstaining");
                 Vec::new()
             });
@@ -195,15 +211,53 @@ impl PollService {
         });
     }
 
+    /// Which deletes below `theirs`, the watermark of `peer`, this node has.
+    pub(super) fn known_deletes(
+        &self,
+        vnode: VnodeId,
+        peer: NodeId,
+        theirs: &Watermark,
+    ) -> KnownDeletes {
+        let Executor { cluster, engine, .. } = &*self.executor;
+        let (may_be_snapshot, has_stream) =
+            cluster.unsettled.read(|it| (it.is_unchecked(), it.has_deletes_of(vnode, peer)));
+        // The store's watermark lags behind what this node has confirmed to the authors.
+        let own = engine.store.watermark(vnode).union(&self.gc.progress.lock().watermark(vnode));
+        // The author watermarks of two linked nodes rise in turn, so what the streams bring counts.
+        let has_writes = |&upto: &Dot| {
+            own.covers(upto)
+                || upto.actor == engine.actor()
+                || has_stream && upto.actor.belongs_to(peer)
+        };
+        // This node has confirmed every common watermark, so only a snapshot can lack its deletes.
+        if may_be_snapshot && own.common() < theirs.common() {
+            KnownDeletes::None
+        } else if !theirs.is_none() && theirs.authors().iter().all(has_writes) {
+            KnownDeletes::All
+        } else {
+            KnownDeletes::Common
+        }
+    }
+
     /// The codes of this node's votes. Blocks on the disk.
-    fn vote_on_all(&self, questions: &[u8]) -> Result<Vec<u8>, WireError> {
+    fn vote_on_all(&self, asker: NodeId, questions: &[u8]) -> Result<Vec<u8>, WireError> {
         let (mut at, mut votes) = (Cursor::new(questions), Vec::new());
         let mut batch = self.executor.batch();
         self.executor.begin(&mut batch);
         while !at.is_empty() {
             let (vnode, key) = (VnodeId(at.u16()?), at.bytes()?);
             let (witness, required) = (Witness::decode(&mut at)?, CausalContext::decode(&mut at)?);
-            votes.push(self.vote(&mut batch, (vnode, key), &witness, &required) as u8);
+            let purged = Some(at.bytes()?).filter(|it| !it.is_empty()).map(Watermark::decode);
+            // Read first: once an exchange has brought the deletes, it has removed the value too.
+            let (has_deletes, is_early) = purged.transpose()?.map_or((false, false), |purged| {
+                let is_early = purged.has_authors();
+                (self.known_deletes(vnode, asker, &purged).has_all_purged(is_early), is_early)
+            });
+            votes.push(match self.vote(&mut batch, (vnode, key), &witness, &required) {
+                Vote::Holds if has_deletes => Vote::Keeps,
+                Vote::HoldsUnchecked if has_deletes && !is_early => Vote::Keeps,
+                vote => vote,
+            } as u8);
             if batch.is_full() || at.is_empty() {
                 // A commit spills for what was loaded. A vote needs none.
                 let _ = self.executor.commit_batch_blocking(&mut batch);
@@ -231,14 +285,14 @@ impl PollService {
             return Vote::Abstains;
         };
         let known = with_watermark(entry.context(), &watermark);
-        match witness.is_held_in(&entry) {
+        match witness.is_held_in(&entry) && !self.changes.lock().is_taken_back(key, witness) {
             true if !known.covers(required) => Vote::Abstains,
             true if cluster.unsettled.read(|pending| pending.is_unchecked()) => {
                 Vote::HoldsUnchecked
             }
             true => Vote::Holds,
             false if !known.contains(witness.dot) => Vote::Abstains,
-            false if self.drops.lock().contains((vnode, key), witness, watermark.common()) => {
+            false if self.changes.lock().is_dropped((vnode, key), witness, watermark.common()) => {
                 Vote::Dropped
             }
             false if watermark.has_authors() => Vote::OmitsEarly,

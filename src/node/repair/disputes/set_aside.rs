@@ -145,14 +145,18 @@ impl SetAsideFiles {
     }
 
     /// Renames the files from before the last silent loss, and from the repair that has shown it.
-    fn mark_silent_loss(&self) {
+    fn mark_silent_loss(&self, files: &mut [SetAsideFile]) {
         let Some(found_at) = *self.silent_loss_at.lock() else { return };
-        for SetAsideFile { is_after_loss, created_at, path, .. } in self.list() {
-            if !is_after_loss
-                && created_at.0 < found_at.0 + FILE_AGE_MAX_MS
-                && let Err(why) = local_disk().rename(&path, &self.path_of(true, created_at))
-            {
-                warn!(path = %path.display(), %why, "cannot rename a file of set-aside keys");
+        for SetAsideFile { is_after_loss, created_at, path, .. } in files {
+            if *is_after_loss || created_at.0 >= found_at.0 + FILE_AGE_MAX_MS {
+                continue;
+            }
+            let marked = self.path_of(true, *created_at);
+            match local_disk().rename(path, &marked) {
+                Ok(()) => (*is_after_loss, *path) = (true, marked),
+                Err(why) => {
+                    warn!(path = %path.display(), %why, "cannot rename a file of set-aside keys");
+                }
             }
         }
     }
@@ -288,8 +292,8 @@ impl SetAsideFiles {
 
     /// Removes the files that are too old or exceed the share. The node's time must be confirmed.
     pub(super) fn sweep(&self) {
-        self.mark_silent_loss();
         let (disk, now, mut files) = (local_disk(), clock::now(), self.list());
+        self.mark_silent_loss(&mut files);
         let mut size: u64 = files.iter().map(|file| file.size).sum();
         let share = if files.is_empty() { 0 } else { self.share() };
         files.retain(|file| {

@@ -127,7 +127,9 @@ impl OmissionScreen {
         }
         let local = ReplicaCopy { entry: &ours, watermark: &watermark };
         let remote = ReplicaCopy { entry: theirs, watermark: sender.watermark };
-        let is_returning = self.cluster.unsettled.read(PendingSync::is_returning);
+        // A node that has compared since its start lacks nothing.
+        let may_have_lost =
+            self.cluster.unsettled.read(|it| it.is_returning() || it.is_uncompared(vnode));
         // A full cache that has evicted without a member must not wait for polls at its return.
         let may_have_evicted_apart = self.engine.is_near_eviction.load(Ordering::Relaxed)
             && (watermark.has_authors() || sender.watermark.has_authors());
@@ -141,7 +143,7 @@ impl OmissionScreen {
         let is_ignored = watermark.is_late(record.hlc_max(), sender.watermark)
             || matches!(record, Record::RangeDelta(it) if !it.has_base_in(&ours, &watermark));
         let removal = if is_ignored { None } else { find(local, remote, ranges, false) };
-        let rejection = find(remote, local, None, is_returning).map(|(omission, _)| omission);
+        let rejection = find(remote, local, None, may_have_lost).map(|(omission, _)| omission);
         let rejection = rejection.filter(|omission| !omission.witnesses.is_empty());
         let screening = match &removal {
             // Under a common watermark alone, a merge would take the state of an absent key as it is.
@@ -155,8 +157,7 @@ impl OmissionScreen {
         if removal.is_some() || rejection.is_some() {
             let removal =
                 removal.map(|(omission, is_evictable)| DisputedRemoval { omission, is_evictable });
-            // A node that serves has compared since its start, and lacks nothing.
-            let is_blocking = removal.is_some() || is_returning;
+            let is_blocking = removal.is_some() || may_have_lost;
             self.disputes
                 .open(Dispute { removal, rejection, ..self.dispute(state, None) }, is_blocking);
         }
@@ -198,7 +199,8 @@ impl OmissionScreen {
         }
         // Without witnesses there is no poll: the increments are set aside, and removed.
         let (witnesses, required) = (Default::default(), CausalContext::new());
-        let omission = Omission { witnesses, required, has_new_writes: true, oldest: Hlc::ZERO };
+        let written_at = Hlc::ZERO..=Hlc::ZERO;
+        let omission = Omission { witnesses, required, has_new_writes: true, written_at };
         let removal = Some(DisputedRemoval { omission, is_evictable: false });
         self.disputes.open(Dispute { removal, ..self.dispute(state, Some(corrected.entry)) }, true);
         Screening::Defer

@@ -112,13 +112,11 @@ fn unnoticed_loss(trial: &mut Trial<'_>) -> Result<(), String> {
     bounds.for_each(|path| testbed.remove_file(victim, &path));
     trial.ledger.rules().allows_stale_reads = true;
     stopped.iter().filter(|&&id| id != late).try_for_each(|&id| trial.start(id))?;
-    // The promise excludes such damage to a key of which another replica has missed writes.
+    trial.resume_clients();
     if stopped.contains(&late) {
         trial.serve(2 * GC_ROUND_S);
         trial.start(late)?;
-        trial.converge()?;
     }
-    trial.resume_clients();
     Ok(())
 }
 
