@@ -451,6 +451,11 @@ impl Recovery {
         eligible.flat_map(VnodeRecovery::unsynced_peers).filter(absent).collect()
     }
 
+    /// Since when `peer` has had no link.
+    pub fn absent_since(&self, peer: NodeId) -> Option<MonotonicMs> {
+        self.absent.get(&peer).map(|absent| absent.since)
+    }
+
     /// Milliseconds until `peer` counts as absent rather than just late; `None` if it is connected.
     pub fn timeout_in_ms(&self, peer: NodeId, now: MonotonicMs) -> Option<u64> {
         let absent = self.absent.get(&peer)?;

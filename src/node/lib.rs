@@ -248,7 +248,7 @@ impl Node {
             .pending_sync
             .update(|pending, out| pending.on_start(&past, self.cluster.monotonic_now(), out));
         self.repair.begin_recovery(losses);
-        self.repair.recover_if_new()?;
+        self.repair.recover_if_replaced()?;
         self.repair.resend_after_start();
         self.directory_check.on_start(losses.log_end)?;
         spawn(self.directory_check.clone().review_loop());

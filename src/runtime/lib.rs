@@ -22,6 +22,7 @@ macro_rules! if_simulated {
 
 pub mod cpu_timer;
 pub mod host;
+pub mod inode_mark;
 pub mod lock;
 pub mod log_target;
 pub mod node_time;

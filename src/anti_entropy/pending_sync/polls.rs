@@ -44,6 +44,17 @@ impl PendingSync {
         self.peers.get(&peer).is_some_and(|state| !state.missed_deletes.contains(&vnode))
     }
 
+    /// Whether `peer` has the writes that this node has got from members which cannot send them now.
+    pub fn has_passed_on_orphans(&self, peer: NodeId) -> bool {
+        let can_send = |state: &PeerSync| state.is_linked() && state.is_eligible;
+        // The exchanges become pending only when such a member is declared dead.
+        let is_awaited = |state: &PeerSync| state.stream == StreamState::Disconnected;
+        let is_compared = |it: &PeerSync| it.pending.is_empty() && it.unconfirmed.is_empty();
+        self.peers.values().all(can_send)
+            || !self.peers.values().any(is_awaited)
+                && self.peers.get(&peer).is_some_and(is_compared)
+    }
+
     /// Whether tombstones would wait for exchanges that only a common watermark would start.
     pub fn is_progress_blocked(&self) -> bool {
         let is_dead = |state: &PeerSync| matches!(state.stream, StreamState::DeclaredDead { .. });

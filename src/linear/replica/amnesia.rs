@@ -208,19 +208,6 @@ impl<T> Replica<T> {
         is_abandoned
     }
 
-    /// Whether a majority of the voters runs and reports. If it elects no leader, too many of them
-    /// are amnesiac, or an election is under way.
-    pub fn reaches_majority(&self, now: MonotonicMs) -> bool {
-        let (me, own) = (self.options.me, self.status());
-        let voters =
-            if own.members.voters.is_empty() { &self.planned } else { &own.members.voters };
-        let running = self
-            .fresh_statuses(now)
-            .chain([(me, &own)])
-            .filter(|(node, status)| voters.contains(node) && status.phase != MemberPhase::Loading);
-        2 * running.count() > voters.len()
-    }
-
     /// Sets the members that must not store the group, not even after a recovery.
     pub fn set_barred(&mut self, barred: BTreeSet<NodeId>) {
         self.barred = barred;

@@ -43,5 +43,8 @@ impl<T> Replica<T> {
         self.adopt_term(self.options.me, term, env);
         self.drive(env, |raft, now, out| raft.abstain(now, out));
         (self.amnesia, self.copy_floor) = (None, self.copy_floor.max(newest));
+        if self.leader().is_none() {
+            self.raft.hurry_election(env.now);
+        }
     }
 }

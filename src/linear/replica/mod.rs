@@ -18,6 +18,7 @@ pub mod amnesia;
 mod copied_disk;
 pub mod disk_space;
 mod divergence;
+pub mod election_outlook;
 mod idle;
 mod leader;
 pub mod leader_progress;
@@ -214,6 +215,10 @@ pub struct Replica<T> {
     /// When the last message of each member arrived.
     heard_at: BTreeMap<NodeId, MonotonicMs>,
     leaderless_since: Option<MonotonicMs>,
+    /// When requests last had reason to wait for an election.
+    electing_at: Option<MonotonicMs>,
+    /// The members whose last message said that they are amnesiac.
+    amnesiac_peers: BTreeSet<NodeId>,
     next_status_at: MonotonicMs,
     /// The node is shutting down, so it does not campaign.
     is_stopping: bool,
@@ -258,6 +263,8 @@ impl<T> Replica<T> {
             announced: None,
             heard_at: BTreeMap::new(),
             leaderless_since: Some(now),
+            electing_at: None,
+            amnesiac_peers: BTreeSet::new(),
             next_status_at: now,
             is_stopping: false,
             effects: Vec::new(),
@@ -304,6 +311,7 @@ impl<T> Replica<T> {
             (Some(_), _) => GroupRoute::Wait,
             (None, Some(leader)) => GroupRoute::Forward(leader),
             (None, None) if self.leaderless_since.is_none_or(is_recent) => GroupRoute::Wait,
+            (None, None) if self.electing_at.is_some_and(is_recent) => GroupRoute::Wait,
             (None, None) => GroupRoute::Down,
         }
     }
@@ -426,6 +434,10 @@ impl<T> Replica<T> {
     pub fn on_message(&mut self, from: NodeId, message: Message, env: &mut Environment<'_>) {
         self.heard_at.insert(from, env.now);
         self.clock.record_wall(from, message.wall, env.now);
+        match message.amnesia {
+            Some(_) => self.amnesiac_peers.insert(from),
+            None => self.amnesiac_peers.remove(&from),
+        };
         match message.body {
             GroupRpc::Status(status) => self.on_status(from, status, env),
             GroupRpc::DiskFull => _ = self.disk_full_at.insert(from, env.now),
@@ -652,6 +664,7 @@ impl<T> Replica<T> {
         self.trim_window(now);
         let is_leaderless = self.leader().is_none();
         self.leaderless_since = self.leaderless_since.or(Some(now)).filter(|_| is_leaderless);
+        self.track_election(now);
         if now >= self.next_status_at {
             self.next_status_at = now.next_tick(timing.heartbeat_ms);
             let awaits_lane = self.phase == LanePhase::Loading || self.is_vacant();

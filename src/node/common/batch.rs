@@ -302,6 +302,14 @@ impl CommandRecords {
         self.ends.push(self.bytes.len());
     }
 
+    /// Adds the records of `later`.
+    pub(crate) fn append(&mut self, later: &CommandRecords) {
+        for record in later.iter() {
+            self.bytes.extend_from_slice(record);
+            self.end_record();
+        }
+    }
+
     /// Combines all records into one, so that replicas apply them atomically, unless that exceeds
     /// the frame size.
     pub(crate) fn combine(&mut self) {
@@ -415,6 +423,11 @@ impl Batch {
     /// and nothing is spilled, written or sent until then.
     pub fn is_full(&self) -> bool {
         self.added_size > ADDED_SIZE_MAX
+    }
+
+    /// When it began.
+    pub fn started_at(&self) -> MonotonicMs {
+        self.monotonic
     }
 
     /// The size of its buffer for records, which even a short request can make large.

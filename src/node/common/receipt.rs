@@ -18,9 +18,6 @@ pub(crate) const SESSION_REQUEST: u64 = 1 << 63;
 /// A longer reply, with its messages, is left out.
 const RESULT_SIZE_MAX: usize = 64 << 10;
 
-/// A write that has changed nothing can run again, so a longer result is not worth logging.
-const IDLE_RESULT_SIZE_MAX: usize = 256;
-
 /// Names a request that a peer has forwarded in a session.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionTag {
@@ -53,7 +50,7 @@ impl SessionTag {
         let size_of = |message: &PendingMessage| 1 + message.channel.len() + message.payload.len();
         let size = reply.len() + messages.iter().map(size_of).sum::<usize>();
         let can_repeat =
-            self.can_block && is_null_reply(reply) || !has_changes && size > IDLE_RESULT_SIZE_MAX;
+            self.can_block && is_null_reply(reply) || !has_changes && size > RESULT_SIZE_MAX;
         if can_repeat || !self.wants_receipt {
             return;
         }

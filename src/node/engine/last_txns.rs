@@ -42,9 +42,9 @@ impl LastTxns {
 }
 
 impl Engine {
-    /// Whether this process may have stored a transaction of several keys.
+    /// Whether this process may have stored a transaction of several keys, or a flush.
     pub(crate) fn has_stored_txns(&self) -> bool {
-        self.log.as_ref().is_none_or(|log| log.has_txns())
+        self.log.as_ref().is_none_or(|log| log.has_txns()) || self.store.flush_count() > 0
     }
 
     /// Reads the last transactions after `from`. Blocks on disk I/O.

@@ -172,8 +172,9 @@ pub(super) async fn drive_group(
     is_on_copy: bool,
 ) {
     let StoreLoader { node, group, options, .. } = handle.loader.clone();
-    let open =
-        |loader: &StoreLoader| loader.files.abandon_copy().and_then(|()| loader.files.read_state());
+    let open = |StoreLoader { files, node, .. }: &StoreLoader| {
+        files.abandon_copy().and_then(|()| files.read_state(&node.engine.node_state.cache_id()))
+    };
     let Some(mut state) = handle.retry("read the state", open).await else {
         return;
     };
@@ -490,7 +491,7 @@ impl GroupDriver {
             .and_then(|store| store.scheduler.local.txns())
             .map(|it| it.counts())
             .unwrap_or_default();
-        self.handle.loader.group.is_stalled.store(view.is_stalled, Ordering::Relaxed);
+        *self.handle.loader.group.outlook.lock() = self.replica.outlook(now.0);
         if view.leader != before {
             let (group, term) = (view.spec.id.0, view.term.0);
             match view.leader {
@@ -574,7 +575,8 @@ impl GroupDriver {
 
     async fn persist(&mut self, state: ReplicaState) {
         let (files, is_unsynced) = (self.handle.loader.files.clone(), !self.must_sync);
-        let written = spawn_blocking(move || files.write_state(state, is_unsynced)).await;
+        let cache_id = is_unsynced.then(|| self.handle.loader.node.engine.node_state.cache_id());
+        let written = spawn_blocking(move || files.write_state(state, cache_id.as_deref())).await;
         let written = written.unwrap_or_else(Err);
         let had_error = std::mem::replace(&mut self.has_state_error, written.is_err());
         match written {
@@ -658,7 +660,7 @@ impl GroupDriver {
         // The state that could not be written may have recorded a loss.
         let is_marked = !self.must_sync && !self.has_state_error;
         let _ = spawn_blocking(move || match loader.close(&store) && is_marked {
-            true => loader.files.write_state(state, false),
+            true => loader.files.write_state(state, None),
             false => Ok(()),
         })
         .await;

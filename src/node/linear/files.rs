@@ -26,7 +26,6 @@ use kvorum_linear::replica::ReplicaState;
 use kvorum_raft::log::Term;
 use kvorum_raft::state_machine::HardState;
 use kvorum_ring::topology::groups::GroupId;
-use kvorum_runtime::host;
 use kvorum_storage::log::disk::{FileMode, if_exists, local_disk};
 use kvorum_storage::node_state::{GROUPS_DIR, replace, reserve_replacement};
 
@@ -41,7 +40,7 @@ pub struct GroupFiles {
     dir: PathBuf,
 }
 
-fn encode_state(state: ReplicaState, boot_id: &str) -> Vec<u8> {
+fn encode_state(state: ReplicaState, cache_id: &str) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u16(FORMAT);
     out.put_u8(match state.has_amnesia {
@@ -50,7 +49,7 @@ fn encode_state(state: ReplicaState, boot_id: &str) -> Vec<u8> {
     });
     out.put_varint(state.hard_state.term.0);
     out.put_varint(state.hard_state.voted_for.map_or(0, |node| u64::from(node.0) + 1));
-    out.put_bytes(boot_id.as_bytes());
+    out.put_bytes(cache_id.as_bytes());
     out.put_u32(crc32fast::hash(&out));
     out
 }
@@ -109,29 +108,32 @@ impl GroupFiles {
         Ok(())
     }
 
-    /// Reads the state. A replica that cannot tell what it has promised is amnesiac.
+    /// Reads the state. A replica that cannot tell what it has promised is amnesiac. `cache_id`
+    /// names the present page cache.
     ///
     /// # Errors
     /// The disk fails.
-    pub(super) fn read_state(&self) -> io::Result<ReplicaState> {
+    pub(super) fn read_state(&self, cache_id: &str) -> io::Result<ReplicaState> {
         let bytes = match local_disk().read(&self.dir.join("state")) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ReplicaState::default()),
             read => read?,
         };
-        let (mut state, boot_id) = decode_state(&bytes).unwrap_or_default();
-        // Without a boot id from the system, "-" is stored, which never matches.
-        state.has_amnesia |= !boot_id.is_empty() && boot_id != host::boot_id().as_bytes();
+        let (mut state, unsynced_in) = decode_state(&bytes).unwrap_or_default();
+        // Without an id from the system, "-" is stored, which never matches.
+        state.has_amnesia |= !unsynced_in.is_empty() && unsynced_in != cache_id.as_bytes();
         Ok(state)
     }
 
-    /// Durably replaces the state. `is_unsynced`: entries may be acknowledged before they are synced.
-    pub(super) fn write_state(&self, state: ReplicaState, is_unsynced: bool) -> io::Result<()> {
-        let boot_id = match is_unsynced.then(host::boot_id) {
-            Some(id) if id.is_empty() => "-".to_owned(),
-            id => id.unwrap_or_default(),
-        };
+    /// Durably replaces the state. `unsynced_in`: the page cache that may have the only copy of
+    /// acknowledged entries.
+    pub(super) fn write_state(
+        &self,
+        state: ReplicaState,
+        unsynced_in: Option<&str>,
+    ) -> io::Result<()> {
+        let cache_id = unsynced_in.map_or("", |id| if id.is_empty() { "-" } else { id });
         self.create()?;
-        replace(&self.dir, "state", encode_state(state, &boot_id))?;
+        replace(&self.dir, "state", encode_state(state, cache_id))?;
         reserve_replacement(&self.dir, "state");
         Ok(())
     }
@@ -224,7 +226,7 @@ impl GroupFiles {
         self.create()?;
         write_log(&self.log_dir())?;
         // Read last, so that no entry has a later term.
-        self.write_state(ReplicaState { has_amnesia: true, ..original.read_state()? }, false)
+        self.write_state(ReplicaState { has_amnesia: true, ..original.read_state("")? }, None)
     }
 
     /// Renames everything, so that only an operator deletes it, and returns its new path.
@@ -266,10 +268,10 @@ mod tests {
     fn replica_that_did_not_sync_is_amnesiac_after_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
         let files = GroupFiles::new(dir.path(), GroupId(7));
-        assert!(files.read_state().unwrap().has_amnesia, "no file");
-        files.write_state(STATE, false).unwrap();
-        assert_eq!(files.read_state().unwrap(), STATE);
+        assert!(files.read_state("").unwrap().has_amnesia, "no file");
+        files.write_state(STATE, None).unwrap();
+        assert_eq!(files.read_state("").unwrap(), STATE);
         replace(&files.dir, "state", encode_state(STATE, "an earlier boot")).unwrap();
-        assert_eq!(files.read_state().unwrap(), ReplicaState { has_amnesia: true, ..STATE });
+        assert_eq!(files.read_state("").unwrap(), ReplicaState { has_amnesia: true, ..STATE });
     }
 }

@@ -11,6 +11,7 @@ use kvorum_base::time::MonotonicMs;
 use kvorum_linear::receipts::message::ReceiptMessage;
 use kvorum_linear::receipts::{ReceiptAnswer, ReceiptQuery, SessionId};
 use kvorum_linear::replica::GroupRoute;
+use kvorum_linear::replica::election_outlook::ELECTION_WAIT_MAX_MS;
 use kvorum_raft::log::{LogId, LogIndex};
 use kvorum_runtime::debug;
 use kvorum_runtime::lock::Mutex;
@@ -103,7 +104,9 @@ impl ReceiptChannel {
 /// A query that has no answer yet.
 struct OpenQuery {
     query: ReceiptQuery,
-    deadline: MonotonicMs,
+    opened_at: MonotonicMs,
+    /// When the group last had a leader, or could expect one.
+    reachable_at: MonotonicMs,
     /// Where it was last sent, and when.
     sent: Option<(NodeId, MonotonicMs)>,
 }
@@ -131,15 +134,29 @@ impl SessionUpkeep {
         let DriverHandle { loader, receipts, .. } = &*self.channel.handle;
         let (StoreLoader { node, group, options, .. }, now) = (loader, batch.monotonic);
         if self.open.is_none() {
-            let deadline = MonotonicMs(now.0 + u64::from(options.request_timeout_ms));
             let query = node.forwarder.poll_session(group, is_stopped);
-            self.open = query.map(|query| OpenQuery { query, deadline, sent: None });
+            self.open = query.map(|query| OpenQuery {
+                query,
+                opened_at: now,
+                reachable_at: now,
+                sent: None,
+            });
         }
         let answer = receipts.answer.lock().take();
-        let Some(OpenQuery { query, deadline, sent }) = &mut self.open else { return };
+        let Some(OpenQuery { query, opened_at, reachable_at, sent }) = &mut self.open else {
+            return;
+        };
+        let is_early = now.since(*opened_at) < ELECTION_WAIT_MAX_MS;
+        if is_early && group.route() != GroupRoute::Down {
+            *reachable_at = now;
+        }
+        let is_overdue = now.since(*reachable_at) >= options.request_timeout_ms.into();
+        group.is_decision_overdue.store(is_overdue, Ordering::Relaxed);
+        let is_late = is_overdue && !(is_early && has_linked_majority(loader));
         let answer = answer.filter(|(session, _)| *session == query.session).map(|it| it.1);
-        if answer.is_some() || query.requests.is_empty() || now >= *deadline || is_stopped {
+        if answer.is_some() || query.requests.is_empty() || is_late || is_stopped {
             node.forwarder.settle_session(batch, group, &answer.unwrap_or(ReceiptAnswer::UNKNOWN));
+            group.is_decision_overdue.store(false, Ordering::Relaxed);
             self.open = None;
             return;
         }
@@ -176,4 +193,11 @@ impl SessionUpkeep {
             self.channel.send(origin, ReceiptMessage::Blocked(session, after, requests));
         }
     }
+}
+
+/// Whether this node has links to a majority of the replicas, which may yet elect a leader.
+fn has_linked_majority(StoreLoader { node, group, .. }: &StoreLoader) -> bool {
+    let routes = &node.cluster.routes;
+    let replicas = routes.all_replicas(group.spec.home());
+    2 * replicas.iter().filter(|&&it| routes.reachability(it).is_linked()).count() > replicas.len()
 }

@@ -11,6 +11,7 @@ use crate::common::batch::Batch;
 use crate::request::scheduler::Scheduler;
 use kvorum_base::time::UnixMs;
 use kvorum_linear::replica::GroupRoute;
+use kvorum_linear::replica::election_outlook::ElectionOutlook;
 use kvorum_runtime::task::yield_now;
 use kvorum_runtime::time::{Instant, timeout_at};
 
@@ -60,6 +61,9 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
         let is_silent =
             |peer| handed_over != Some(peer) && silence_ms(peer) >= TIMING.election_timeout_ms;
         node.forwarder.abandon_forwards(&mut batch, group, is_silent);
+        if *group.outlook.lock() == ElectionOutlook::Electing {
+            group.queue.extend_deadlines(node.local.deadline(&batch, 0));
+        }
         sessions.decide(&mut batch, is_stopped);
         // On failure, waiting requests are answered at their next deadline.
         let _ = node.commit_batch(&mut batch).await;

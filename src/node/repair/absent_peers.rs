@@ -59,17 +59,22 @@ impl RepairService {
     /// A node with an empty data directory cannot tell a new cluster from one whose disks were
     /// replaced, and neither can peers that are as empty. At level `quorum` it therefore recovers
     /// like a node that lost everything, before it answers that a key does not exist.
-    /// So it does with regions: all of its neighbours may have been wiped together.
+    /// So it does with regions: all of its neighbours may have been wiped together. And so does a
+    /// node on a copy at that level, since the original may have acknowledged any write.
     ///
     /// # Errors
     /// The data directory cannot be written. The node must not serve.
-    pub(crate) fn recover_if_new(&self) -> std::io::Result<()> {
+    pub(crate) fn recover_if_replaced(&self) -> std::io::Result<()> {
         // An incomplete directory, such as a joining node's, is recovered anyway.
-        let is_new = self.has_never_met_peer() && self.engine.node_state.is_complete();
-        let is_strict = self.cluster.ownership().absence_timeout_ms.is_none();
-        if !is_new || !is_strict && !self.cluster.topology().spans_regions() {
+        let (state, is_new) = (&self.engine.node_state, self.has_never_met_peer());
+        let must_recover = match self.cluster.ownership().absence_timeout_ms {
+            None => is_new || self.cluster.routes.members() > 1 && !state.lineage().is_intact(),
+            Some(_) => is_new && self.cluster.topology().spans_regions(),
+        };
+        if !must_recover || is_new && !state.is_complete() {
             return Ok(());
         }
+        let is_strict = self.cluster.ownership().absence_timeout_ms.is_none();
         // Meeting a peer ends `has_never_met_peer`, so the next process must learn it from the
         // directory.
         self.engine.node_state.record_recovery(false, &BTreeSet::new())?;
@@ -81,7 +86,8 @@ impl RepairService {
             false if is_strict => ("quorum", "after a sync with the replicas"),
             false => ("eventual", "after a sync with another region"),
         };
-        info!("new data directory at level {level}; serving starts {when}");
+        let what = if is_new { "new" } else { "replaced" };
+        info!("{what} data directory at level {level}; serving starts {when}");
         Ok(())
     }
 

@@ -446,13 +446,6 @@ impl ExchangeService {
         self.apply_exchange_effects(session, vnode, Some(number), effects);
     }
 
-    /// Sends the flush markers before any comparison; otherwise every flushed key would differ.
-    async fn lead_with_flush_markers(&self, session: &ExchangeSession, vnode: VnodeId) {
-        if !self.send_flush_markers((session.peer, &session.link), vnode).await {
-            session.link.close(DownReason::Aborted);
-        }
-    }
-
     async fn handle_exchange_message(
         self: &Arc<ExchangeService>,
         session: &mut ExchangeSession,
@@ -548,7 +541,9 @@ impl ExchangeService {
         number: u32,
         hashes: Vec<u64>,
     ) {
-        self.lead_with_flush_markers(session, vnode).await;
+        if !self.send_flush_markers((session.peer, &session.link), vnode).await {
+            return session.link.close(DownReason::Aborted);
+        }
         let reply = Message { exchange: number, body: ExchangeBody::LastWritesSent };
         if hashes.is_empty() {
             return self.send_exchange_message(session, vnode, &reply);

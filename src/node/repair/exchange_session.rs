@@ -59,6 +59,8 @@ pub(super) struct ExchangeSession {
     pub(super) range_sync_queue: VecDeque<(VnodeId, Option<u32>, u64)>,
     pub(super) number: u32,
     pub(super) last_sent: MonotonicMs,
+    /// The store's flush count before the last barrier for flush markers.
+    pub(super) delivered_flushes: u64,
 }
 
 impl ExchangeSession {
@@ -73,6 +75,7 @@ impl ExchangeSession {
             range_sync_queue: VecDeque::new(),
             number: fastrand::u32(..),
             last_sent: MonotonicMs(0),
+            delivered_flushes: 0,
         }
     }
 

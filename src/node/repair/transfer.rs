@@ -331,11 +331,43 @@ impl ExchangeService {
         (peer, link): (MemberIndex, &Outbox),
         vnode: VnodeId,
     ) -> bool {
+        self.send_flush_markers_after((peer, link), vnode, async {}).await
+    }
+
+    /// Sends the flush markers before any comparison; otherwise every flushed key would differ. They
+    /// follow the streams, which bring those of all vnodes at once.
+    pub(super) async fn lead_with_flush_markers(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+    ) {
+        let mut delivered = session.delivered_flushes;
+        let barrier = async {
+            let count = self.engine.store.flush_count();
+            if count != delivered && self.cluster.is_together_at(vnode) {
+                self.pass_barrier(session, vnode).await;
+                delivered = count;
+            }
+        };
+        if !self.send_flush_markers_after((session.peer, &session.link), vnode, barrier).await {
+            session.link.close(DownReason::Aborted);
+        }
+        session.delivered_flushes = delivered;
+    }
+
+    /// Reads the flush markers, and if there are any, sends them after `barrier`.
+    async fn send_flush_markers_after(
+        &self,
+        (peer, link): (MemberIndex, &Outbox),
+        vnode: VnodeId,
+        barrier: impl Future<Output = ()>,
+    ) -> bool {
         let hashes = self.engine.store.flush_marker_hashes(vnode);
         if hashes.is_empty() {
             return true;
         }
         let Some(markers) = self.read_entries(peer, vnode, &hashes).await else { return false };
+        barrier.await;
         markers.records.is_empty()
             || self.commit_before_sending([vnode]).await
                 && self.send_records((peer, link), vnode, &markers.watermark, &markers.records)

@@ -28,7 +28,7 @@ pub(super) const fn extra_time_ms(size: usize) -> u32 {
 
 impl LocalExecutor {
     /// The deadline for a round trip of `size` bytes to other nodes.
-    pub(super) fn deadline(&self, batch: &Batch, size: usize) -> MonotonicMs {
+    pub(crate) fn deadline(&self, batch: &Batch, size: usize) -> MonotonicMs {
         MonotonicMs(batch.monotonic.0 + u64::from(self.timeout_ms(size)))
     }
 

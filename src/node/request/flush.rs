@@ -1,5 +1,6 @@
 //! FLUSHALL and FLUSHDB at the coordinator of some vnodes. An only replica drops a vnode's keys;
 //! with several, a flush marker stands for their tombstones. Otherwise they are deleted one by one.
+//! The records of a ring in the layout `together` are sent as one transaction.
 
 use std::sync::Arc;
 
@@ -74,7 +75,15 @@ impl QuorumCoordinator {
         let flush = &mut |vnode, keys: &mut VnodeWrite<'_>| {
             let records = flush_vnode(&self.engine, keys, only, uses_marker(vnode));
             let plan = plans.next().filter(|_| !records.ends.is_empty());
-            waiting.extend(plan.map(|plan| (vnode, plan, records)));
+            let is_in_ring =
+                |first| self.cluster.writer_group(first) == self.cluster.writer_group(vnode);
+            match (plan, waiting.last_mut()) {
+                (None, _) => {}
+                (Some(_), Some((first, _, earlier))) if is_in_ring(*first) => {
+                    earlier.append(&records)
+                }
+                (Some(plan), _) => waiting.push((vnode, plan, records)),
+            }
         };
         // Move the runtime's other tasks to another thread meanwhile.
         block_in_place(|| {
@@ -83,6 +92,12 @@ impl QuorumCoordinator {
                 .prepare_flush(&self.engine.store, batch.now);
             all.write_each(&self.engine.store, &self.local.exclusive_txn, batch.now, flush)
         });
+        for (vnode, _, records) in &mut waiting {
+            if self.cluster.is_together_at(*vnode) {
+                records.is_txn = true;
+                records.combine();
+            }
+        }
         // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
         batch.events.on_flushed();

@@ -45,7 +45,7 @@ mod slowlog;
 mod store_role;
 mod ttl_renewal;
 pub mod txn;
-mod waitaof;
+pub mod waitaof;
 mod write;
 
 #[doc(hidden)]

@@ -9,9 +9,13 @@
 //! Any node may have coordinated a write, so all are asked. A node that may lack data does not
 //! count. For `linear` groups only the majority that has acknowledged a write is counted, as by WAIT.
 //!
-//! Member indexes are local, so node sets are sent as bitmaps in id order, followed by the
-//! topology's epoch if it has ever changed: `+1 5` or `+1 5 7`. Each 64 members take one number:
-//! `+1 5,0,1 7`.
+//! A node that is down cannot be asked. The others answer for it: each names a peer only once they
+//! have compared, after the link to that node ended. If W replicas have failed since the client's
+//! last write, nothing proves that it is anywhere else, and no replica counts.
+//!
+//! Member indexes are local, so node sets are sent as bitmaps in id order. An answer has the sender's
+//! rank, the set, the topology's epoch, and the peers that it has links to: `+1 5 7 5`. Each 64
+//! members take one number: `+1 5,0,1 7 5,0,1`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +28,7 @@ use crate::common::reply_queue::{ReplyBytes, ReplyQueue};
 use crate::common::script_cache::{PeerLookup, PeerReplies};
 use kvorum_base::fsync::FsyncPolicy;
 use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::time::MonotonicMs;
 use kvorum_command::txn::specs;
 use kvorum_coordinator::member_set::MemberSet;
 use kvorum_coordinator::reachability::Reachability;
@@ -61,7 +66,28 @@ impl DurabilityQuery {
         [(DurabilityQuery::Sent, "sent"), (DurabilityQuery::Synced, "kept")];
 }
 
-/// The initial epoch is not sent: earlier releases know no other.
+/// The writes that a client waits for.
+#[derive(Clone, Debug, Default)]
+pub struct AwaitedWrites {
+    /// The first vnodes of the keyspace rings that count besides the main ring.
+    pub rings: BTreeSet<u16>,
+    /// The smallest W that any was sent with.
+    pub min_w: Option<u8>,
+    /// A time before the last one was sent.
+    pub last_sent_after: Option<MonotonicMs>,
+}
+
+/// One node's answer to a query.
+#[derive(Clone, Copy, Debug)]
+struct DurabilityAnswer {
+    node: MemberIndex,
+    /// The nodes of which the answer is yes.
+    holders: MemberSet,
+    /// The peers that it had links to before. Release 0.3.0 does not say.
+    linked: MemberSet,
+}
+
+/// Release 0.3.0 leaves this epoch out.
 const FIRST_EPOCH: Epoch = Epoch(1);
 
 /// Encodes a set of nodes as a bitmap in id order.
@@ -87,19 +113,18 @@ fn decode_nodes(text: &str, ranked: &[MemberIndex]) -> Option<MemberSet> {
 impl Executor {
     /// Waits until `wanted` replicas, or with `must_sync` disks, hold all earlier writes, or until
     /// `until`, and returns the count. `is_cancelled` reports that the client has stopped waiting.
-    /// Besides the main ring, the keyspace rings with the first vnodes `rings` count.
     pub async fn wait_for_copies(
         &self,
         wanted: usize,
         must_sync: bool,
-        rings: &BTreeSet<u16>,
+        writes: &AwaitedWrites,
         until: Option<Instant>,
         is_cancelled: impl Fn() -> bool,
     ) -> usize {
         let mut disks = 0;
         loop {
             // `until` may cut the last count short; an earlier, higher count is still valid.
-            disks = disks.max(self.count_copies(must_sync, rings, until).await);
+            disks = disks.max(self.count_copies(must_sync, writes, until).await);
             let is_late = until.is_some_and(|until| Instant::now() + RETRY_PAUSE >= until);
             if disks >= wanted || is_cancelled() {
                 return disks;
@@ -125,7 +150,8 @@ impl Executor {
             let replicas = self.cluster.routes.replicas(spec.home());
             // Any replica that has not synced may be one of the majority.
             let unsynced = replicas.iter().filter(|&&node| {
-                spec.fsync != FsyncPolicy::Always && !synced.iter().any(|(_, of)| of.contains(node))
+                spec.fsync != FsyncPolicy::Always
+                    && !synced.iter().any(|it| it.holders.contains(node))
             });
             usize::from(majority(replicas.len() as u8)).saturating_sub(unsynced.count())
         };
@@ -136,13 +162,14 @@ impl Executor {
     async fn count_copies(
         &self,
         must_sync: bool,
-        rings: &BTreeSet<u16>,
+        writes: &AwaitedWrites,
         until: Option<Instant>,
     ) -> usize {
         let routes = &self.cluster.routes;
         let counts = |vnode: &VnodeId| {
             let ring = self.cluster.key_placement().ring_at(*vnode);
-            (ring.is_none() || rings.contains(&first_vnode(ring))) && !self.groups.contains(*vnode)
+            (ring.is_none() || writes.rings.contains(&first_vnode(ring)))
+                && !self.groups.contains(*vnode)
         };
         if !self.cluster.used_vnodes().any(|vnode| counts(&vnode)) {
             return usize::MAX;
@@ -150,19 +177,52 @@ impl Executor {
         let sent = self.query_all(DurabilityQuery::Sent, until).await;
         let mut holding: Vec<MemberIndex> = routes.all_members().collect();
         for node in routes.all_members() {
-            match sent.iter().find(|(other, _)| *other == node) {
-                Some((_, acked_by)) => holding.retain(|&one| one == node || acked_by.contains(one)),
-                // A replica that lacks this node's writes knows that by now.
+            match sent.iter().find(|it| it.node == node) {
+                Some(it) => holding.retain(|&one| one == node || it.holders.contains(one)),
                 None if routes.reachability(node) == Reachability::Down => {}
                 None => return 0,
             }
         }
+        let failed = self.failed_since(writes.last_sent_after);
+        let is_answered_for =
+            |node| sent.iter().all(|it| it.node == node || !it.linked.contains(node));
+        let w = writes.min_w.unwrap_or(self.cluster.quorum().w);
+        if !routes.all_members().filter(|&it| failed.contains(it)).all(is_answered_for)
+            || self.cluster.used_vnodes().filter(counts).any(|it| self.may_have_lost(it, failed, w))
+        {
+            return 0;
+        }
         if must_sync {
             let synced = self.query_all(DurabilityQuery::Synced, until).await;
-            holding.retain(|&one| synced.iter().any(|(_, nodes)| nodes.contains(one)));
+            holding.retain(|&one| synced.iter().any(|it| it.holders.contains(one)));
         }
         let disks = |vnode| holding.iter().filter(|&&node| routes.is_serving(vnode, node)).count();
         self.cluster.used_vnodes().filter(counts).map(disks).min().unwrap_or_default()
+    }
+
+    /// The members that are down, and whose link has ended after `time`.
+    fn failed_since(&self, time: Option<MonotonicMs>) -> MemberSet {
+        let (routes, Some(time)) = (&self.cluster.routes, time) else {
+            return MemberSet::default();
+        };
+        let down = self.cluster.peers().filter(|&it| routes.reachability(it) == Reachability::Down);
+        self.cluster.unsettled.read(|pending| {
+            down.filter(|&it| pending.recovery().absent_since(routes.node(it)) >= Some(time))
+                .collect()
+        })
+    }
+
+    /// Whether a write to `vnode` may be only on members that have `failed`: on one that may have
+    /// coordinated it, and on those that have acknowledged it.
+    fn may_have_lost(&self, vnode: VnodeId, failed: MemberSet, w: u8) -> bool {
+        let routes = &self.cluster.routes;
+        let is_down = |node: &&MemberIndex| routes.reachability(**node) == Reachability::Down;
+        let mut coordinators = routes.order(vnode).iter().take_while(is_down);
+        coordinators.any(|node| {
+            let group = routes.quorum_groups(vnode).find(|group| group.contains(node));
+            let copies = group.into_iter().flatten().filter(|&&it| failed.contains(it));
+            failed.contains(*node) && copies.count() >= w.into()
+        })
     }
 
     /// Sends a query to every node, and returns the answers that arrive in time.
@@ -170,7 +230,7 @@ impl Executor {
         &self,
         query: DurabilityQuery,
         until: Option<Instant>,
-    ) -> Vec<(MemberIndex, MemberSet)> {
+    ) -> Vec<DurabilityAnswer> {
         let name = DurabilityQuery::ALL
             .iter()
             .find(|(other, _)| *other == query)
@@ -184,7 +244,7 @@ impl Executor {
         });
         // On failure the peers are not asked, and their answers are missing.
         let _ = self.commit_batch(&mut batch).await;
-        let own = (self.cluster.routes.me(), self.answer_locally(query).await);
+        let own = self.answer_locally(query).await;
         if asks {
             let until = until
                 .unwrap_or_else(|| Instant::now() + ACK_TIMEOUT)
@@ -199,27 +259,41 @@ impl Executor {
             let (node, nodes) = (fields.next()?.parse::<usize>().ok()?, fields.next()?);
             // A node with another topology may number the members differently.
             let theirs = fields.next().map_or(Some(FIRST_EPOCH.0), |epoch| epoch.parse().ok())?;
-            let index = *ranked.get(node).filter(|_| theirs == epoch.0)?;
-            Some((index, decode_nodes(nodes, &ranked)?))
+            let node = *ranked.get(node).filter(|_| theirs == epoch.0)?;
+            let linked = decode_nodes(fields.next().unwrap_or("0"), &ranked)?;
+            Some(DurabilityAnswer { node, holders: decode_nodes(nodes, &ranked)?, linked })
         };
         collected.replies().iter().filter_map(read).chain([own]).collect()
     }
 
     /// This node's answer.
-    async fn answer_locally(&self, query: DurabilityQuery) -> MemberSet {
+    async fn answer_locally(&self, query: DurabilityQuery) -> DurabilityAnswer {
         let me = self.cluster.routes.me();
+        let node = |peer| self.cluster.routes.node(peer);
+        let linked = self.cluster.unsettled.read(|pending| {
+            let is_linked = |&it: &MemberIndex| pending.recovery().absent_since(node(it)).is_none();
+            self.cluster.peers().filter(is_linked).collect()
+        });
         let counts = || {
             self.cluster.routes.reachability(me).is_quorum_eligible()
                 && self.cluster.vnodes_unsettled() == 0
         };
-        match query {
-            DurabilityQuery::Sent => self.caught_up_peers().await,
+        let holders = match query {
+            DurabilityQuery::Sent => {
+                let acked = self.caught_up_peers().await;
+                self.cluster.unsettled.read(|pending| {
+                    let has_all =
+                        |&it: &_| acked.contains(it) && pending.has_passed_on_orphans(node(it));
+                    self.cluster.peers().filter(has_all).collect()
+                })
+            }
             DurabilityQuery::Synced => {
                 let engine = self.engine.clone();
                 let is_synced = spawn_blocking(move || engine.sync()).await;
                 (is_synced.unwrap_or_default() && counts()).then_some(me).into_iter().collect()
             }
-        }
+        };
+        DurabilityAnswer { node: me, holders, linked }
     }
 
     /// The peers that have acknowledged all writes that this node has sent so far.
@@ -255,13 +329,13 @@ impl Executor {
         };
         spawn(async move {
             let mut reply = Reply::new(Protocol::Resp2);
-            let nodes = node.answer_locally(query).await;
+            let DurabilityAnswer { holders, linked, .. } = node.answer_locally(query).await;
             let (epoch, ranked) =
                 (node.cluster.topology().epoch(), node.cluster.routes.members_by_id());
             let me =
                 ranked.iter().position(|&index| index == node.cluster.routes.me()).unwrap_or(0);
-            let epoch = if epoch == FIRST_EPOCH { String::new() } else { format!(" {}", epoch.0) };
-            reply.simple(&format!("{me} {}{epoch}", encode_nodes(nodes, &ranked)));
+            let [holders, linked] = [holders, linked].map(|it| encode_nodes(it, &ranked));
+            reply.simple(&format!("{me} {holders} {} {linked}", epoch.0));
             let mut batch = node.batch();
             node.begin(&mut batch);
             batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));

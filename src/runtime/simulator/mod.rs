@@ -65,6 +65,8 @@ pub struct Machine {
     pub reboots: Cell<u64>,
     /// What tells its data directory from a copy of the files.
     pub dir_stamp: Cell<u64>,
+    /// Whether the volume of that directory has stayed mounted since a process last used it.
+    pub has_inode_mark: Cell<bool>,
     /// What its processes have printed.
     pub output: RefCell<Vec<u8>>,
     /// Its file system, whose type belongs to a higher layer.

@@ -105,8 +105,7 @@ fn reset(session: &mut Session, out: &mut Reply) {
     session.select(Database::FIRST);
     session.reply_mode = ReplyMode::On;
     session.end_multi();
-    (session.min_w, session.wrote_linear) = (None, false);
-    session.written_rings.clear();
+    (session.writes, session.wrote_linear) = Default::default();
     let mut attributes = session.client.attributes.lock();
     attributes.name.clear();
     attributes.protocol = 2;
@@ -143,7 +142,8 @@ fn wait<'a>(
 ) -> Result<(), CommandError<'a>> {
     let wanted = usize::try_from(parse_i64(args[1])?).unwrap_or(0);
     let cluster = &server.node.cluster;
-    let guaranteed = usize::from(session.min_w.unwrap_or(cluster.quorum().w)).saturating_sub(1);
+    let guaranteed =
+        usize::from(session.writes.min_w.unwrap_or(cluster.quorum().w)).saturating_sub(1);
     match parse_timeout(args[2]) {
         Err(why) => out.error(why),
         Ok(_)

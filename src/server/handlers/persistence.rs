@@ -78,7 +78,7 @@ pub(crate) fn waitaof<'a>(
     let (local, replicas) = (parse_i64(args[1])? as usize, parse_i64(args[2])? as usize);
     let wanted = if replicas > 0 { replicas.saturating_add(1) } else { local };
     let until = deadline_of(args[3]);
-    let rings = session.written_rings.clone();
+    let writes = session.writes.clone();
     let counts_groups = session.may_have_written_linear(server);
     let (deferred, node) = (DeferredReply::new(&session.replies), server.node.clone());
     spawn(async move {
@@ -91,7 +91,7 @@ pub(crate) fn waitaof<'a>(
         };
         let disks = node
             .executor
-            .wait_for_copies(wanted.min(most), true, &rings, until, is_disconnected)
+            .wait_for_copies(wanted.min(most), true, &writes, until, is_disconnected)
             .await
             .min(most) as i64;
         deferred.complete(|reply| {
@@ -113,13 +113,13 @@ pub(super) fn wait_for_regions(
     guaranteed: usize,
     timeout: &[u8],
 ) {
-    let (until, rings) = (deadline_of(timeout), session.written_rings.clone());
+    let (until, writes) = (deadline_of(timeout), session.writes.clone());
     let (deferred, node) = (DeferredReply::new(&session.replies), server.node.clone());
     spawn(async move {
         let is_disconnected = || Arc::strong_count(&deferred.replies) == 1;
         let wanted = wanted.saturating_add(1);
         let copies =
-            node.executor.wait_for_copies(wanted, false, &rings, until, is_disconnected).await;
+            node.executor.wait_for_copies(wanted, false, &writes, until, is_disconnected).await;
         deferred.complete(|reply| reply.integer(copies.saturating_sub(1).max(guaranteed) as i64));
     });
     session.track_pending(Submitted::Pending, ExpectedReply::Write);

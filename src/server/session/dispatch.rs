@@ -146,8 +146,9 @@ impl Session {
     /// Records the W of a write, which bounds what WAIT may report.
     pub(crate) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
         let w = server.node.cluster.min_w_for(request);
-        server.node.cluster.add_keyspace_rings(request, &mut self.written_rings);
-        self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
+        server.node.cluster.add_keyspace_rings(request, &mut self.writes.rings);
+        self.writes.min_w = Some(self.writes.min_w.map_or(w, |least| least.min(w)));
+        self.writes.last_sent_after = Some(self.batch.started_at());
         self.wrote_linear = self.wrote_linear
             || server.node.executor.router.locator.is_linear(request)
             || matches!(request.spec.run, ExecKind::FanOut(_))

@@ -30,7 +30,6 @@ mod subscription_wait;
 pub(super) mod subscriptions;
 pub(super) mod tracking;
 
-use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -54,6 +53,7 @@ use kvorum_node::common::batch::Batch;
 use kvorum_node::common::clock;
 use kvorum_node::common::reply_queue::ReplyQueue;
 use kvorum_node::request::run::Run;
+use kvorum_node::request::waitaof::AwaitedWrites;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::scanner::{RequestLimits, RequestScanner};
 use kvorum_ring::database::Database;
@@ -155,10 +155,8 @@ pub(super) struct Session {
     pub(super) may_publish: bool,
     /// Close when everything before is written (QUIT, protocol errors).
     pub(super) closing: bool,
-    /// The smallest W that any of its writes was sent with; `None` before the first.
-    pub(super) min_w: Option<u8>,
-    /// The keyspace rings that it has written to, each as its first vnode.
-    pub(super) written_rings: BTreeSet<u16>,
+    /// What WAIT must know of its writes.
+    pub(super) writes: AwaitedWrites,
     /// Whether it has written to a key of level `linear`.
     pub(super) wrote_linear: bool,
     pub(super) replies: Arc<ReplyQueue>,
@@ -373,8 +371,7 @@ impl Session {
             may_publish: false,
             publishes_remotely: false,
             closing: false,
-            min_w: None,
-            written_rings: BTreeSet::new(),
+            writes: AwaitedWrites::default(),
             wrote_linear: false,
             replies: client.replies.clone(),
             blocked: None,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
-use crate::support::client::Value;
+use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
@@ -68,22 +68,29 @@ fn leader_with_a_slow_disk_counts_itself_only_after_its_sync() {
 /// Redpanda showed on Kafka that one node's unsynced tail can lose data everywhere.
 #[test]
 fn everysec_group_stops_rather_than_forgets() {
-    simulate(|| {
-        let (mut cluster, leader) = start(options(3, "--linear-fsync everysec"));
-        let [isolated, witness] = others(leader);
-        cluster.partition(&[isolated], &[leader, witness]);
-        assert_eq!(run(&cluster, leader, "SET precious 1"), Value::ok());
-        cluster.cut_power(&[witness]);
-        cluster.kill(leader);
-        cluster.heal();
-        cluster.launch(witness);
-        // Two of three are up, and neither can be sure that it has the write.
-        await_field(&cluster, witness, "amnesiac", "1");
-        [witness, isolated].iter().for_each(|&node| await_down(&cluster, node));
-        cluster.launch(leader);
-        assert_eq!(run(&cluster, isolated, "GET precious"), Value::bulk("1"));
-        await_health(&cluster, &ALL);
-    });
+    simulate(|| assert_group_stops_after(Cluster::lose_unsynced));
+}
+
+#[test]
+fn volume_that_is_mounted_again_counts_as_a_power_cut() {
+    simulate(|| assert_group_stops_after(Cluster::remount));
+}
+
+fn assert_group_stops_after(lose_tail: fn(&mut Cluster, usize)) {
+    let (mut cluster, leader) = start(options(3, "--linear-fsync everysec"));
+    let [isolated, witness] = others(leader);
+    cluster.partition(&[isolated], &[leader, witness]);
+    assert_eq!(run(&cluster, leader, "SET precious 1"), Value::ok());
+    lose_tail(&mut cluster, witness);
+    cluster.kill(leader);
+    cluster.heal();
+    cluster.launch(witness);
+    // Two of three are up, and neither can be sure that it has the write.
+    await_field(&cluster, witness, "amnesiac", "1");
+    [witness, isolated].iter().for_each(|&node| await_down(&cluster, node));
+    cluster.launch(leader);
+    assert_eq!(run(&cluster, isolated, "GET precious"), Value::bulk("1"));
+    await_health(&cluster, &ALL);
 }
 
 #[test]
@@ -214,6 +221,31 @@ fn cluster_on_copies_continues_the_newest_log() {
             }
             all.iter().for_each(|&node| cluster.launch(node));
             assert_eq!(run(&cluster, 1, "GET key"), Value::bulk("kept"));
+        }
+    });
+}
+
+#[test]
+fn healthy_start_never_answers_clusterdown() {
+    simulate(|| {
+        let (mut cluster, _) = start(options(1, ""));
+        for is_copy in [true, false, true, true] {
+            cluster.kill(1);
+            if is_copy {
+                cluster.put_dir(1, cluster.copy_dir(1));
+            }
+            cluster.launch(1);
+            let reply = until("a reply", Duration::from_secs(60), || {
+                let reply =
+                    Client::connect(cluster.address(1)).and_then(|mut it| it.run("SET a 1"));
+                let reply = reply.map_err(|why| why.to_string())?;
+                if reply.error_code() == Some("LOADING") {
+                    Err("loading".into())
+                } else {
+                    Ok(reply)
+                }
+            });
+            assert_eq!(reply, Value::ok());
         }
     });
 }

@@ -183,6 +183,40 @@ fn delayed_write_is_neither_run_nor_passed_on() {
     });
 }
 
+/// The survivors take seconds to persist a vote.
+#[test]
+fn slow_election_is_only_a_pause() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let [origin, other] = others(leader);
+        let mut client = connect(&cluster, origin);
+        assert_eq!(ask(&mut client, "INCR count"), ":1");
+        cluster.stall(&[leader], &[origin]);
+        send(&mut client, "INCR count");
+        pause(50);
+        [origin, other].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 1_500));
+        cluster.kill(leader);
+        pause(6_000);
+        [origin, other].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 0));
+        assert_eq!(receive(&mut client), ":2");
+        assert_eq!(counts(&cluster, origin), [1, 0, 0]);
+    });
+}
+
+#[test]
+fn long_reply_of_a_write_without_changes_is_recovered() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let (mut client, long) = (connect(&cluster, others(leader)[0]), "a".repeat(400));
+        assert_eq!(ask(&mut client, &format!("SET key {long}")), "+OK");
+        cluster.stall(&[leader], &others(leader)[..1]);
+        ["SET key b NX GET", "DEL key"].iter().for_each(|words| send(&mut client, words));
+        pause(50);
+        cluster.kill(leader);
+        assert_eq!([receive(&mut client), receive(&mut client)], [&long[..], ":1"]);
+    });
+}
+
 /// The thread of a later write is preempted while the session of the first is decided.
 #[test]
 fn later_write_does_not_overtake_a_resent_one() {

@@ -219,7 +219,8 @@ impl Testbed {
         network::set_lookup_time(time);
     }
 
-    /// Unlike the fault test's, it also tears writes and loses changes of directories.
+    /// Unlike the fault test's, it also tears writes and loses changes of directories. Half of the
+    /// time only the volume has dropped out.
     pub(crate) fn cut_power(&mut self, id: usize, rng: &mut Rng) -> u64 {
         let host = &self.hosts[&id];
         let size = || -> usize {
@@ -231,8 +232,17 @@ impl Testbed {
         };
         let before = size();
         host.disk.power_cut(rng.u64(..));
-        self.reboot(id);
+        match rng.bool() {
+            true => self.reboot(id),
+            false => self.remount(id),
+        }
         before.saturating_sub(size()) as u64
+    }
+
+    pub(crate) fn remount(&self, id: usize) {
+        let host = &self.hosts[&id];
+        host.machine.has_inode_mark.set(false);
+        host.reset_sync_time();
     }
 
     pub(crate) fn reboot(&self, id: usize) {

@@ -32,9 +32,8 @@ impl Testbed {
         self.machine(id).dir_stamp.set(saved.stamp);
     }
 
-    pub(crate) fn relabel_dir(&self, id: usize) {
-        self.machine(id).dir_stamp.set(fastrand::u64(..));
-    }
+    /// That changes nothing that a node reads.
+    pub(crate) fn relabel_dir(&self, _: usize) {}
 
     pub(crate) fn read_file(&self, id: usize, path: &Path) -> Option<Vec<u8>> {
         self.disk(id).bytes(path)

@@ -68,6 +68,36 @@ fn older_directory_waits_for_the_only_other_copy() {
     });
 }
 
+/// No peer knows a later start of n1, so only the directory itself can tell.
+#[test]
+fn copy_of_a_running_node_waits_for_the_only_other_copy() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "");
+        run(cluster, 1, "KV.QUORUM W 3 SET key old");
+        settle();
+        let copy = cluster.copy_dir(1);
+        cluster.partition(&[3], &[1, 2]);
+        run(cluster, 1, "SET key kept");
+        [1, 2].into_iter().for_each(|node| cluster.kill(node));
+        cluster.put_dir(1, copy);
+        cluster.heal();
+        assert_key_waits_for_second(cluster);
+    });
+}
+
+#[test]
+fn volume_that_is_mounted_again_waits_for_the_only_other_copy() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "--appendfsync no");
+        cluster.partition(&[3], &[1, 2]);
+        run(cluster, 1, "SET key kept");
+        cluster.remount(1);
+        cluster.kill(2);
+        cluster.heal();
+        assert_key_waits_for_second(cluster);
+    });
+}
+
 /// Its starts then outnumber those that the peers have met, and they have restarted too.
 #[test]
 fn older_directory_is_recognised_after_it_was_started_in_isolation() {

@@ -157,6 +157,36 @@ fn mget_at_a_lagging_replica_sees_no_part_of_an_mset() {
     });
 }
 
+#[test]
+fn lagging_replica_shows_no_part_of_a_flush() {
+    simulate(|| {
+        for (flush, repairs) in [("FLUSHALL", false), ("FLUSHDB", false), ("FLUSHALL", true)] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            let mut reader = read_only_client(cluster, 3);
+            run(cluster, 1, &on_keys("MSET", "1"));
+            await_whole(&mut reader, "1");
+            cluster.throttle(3, 1_000);
+            run(
+                cluster,
+                1,
+                &format!("SET ballast {}", random_text(if repairs { 5_000 } else { 1 })),
+            );
+            run(cluster, 1, flush);
+            if repairs {
+                cluster.client(2).send(&["KV.REPAIR", "ALL"]).expect("a connection");
+            }
+            until("the flush", WITHIN, || match common_value(read_all(&mut reader)) {
+                Value::Nil => Ok(()),
+                value => Err(format!("{value:?}")),
+            });
+            cluster.throttle(3, 0);
+            cluster.kill(3);
+            cluster.restart(3);
+            await_equal(cluster);
+        }
+    });
+}
+
 /// n2 has the write before n3, and they compare all vnodes: in a second, or on request.
 #[test]
 fn exchange_shows_a_lagging_replica_no_part_of_an_mset() {

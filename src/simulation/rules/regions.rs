@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
-use crate::support::client::Value;
+use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 
 use super::{WITHIN, random_text, run, run_each, settle, try_run};
@@ -129,5 +129,46 @@ fn region_that_has_kept_up_succeeds_before_one_that_is_behind() {
         for nth in 0..300 {
             assert_eq!(run(cluster, 5, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
         }
+    });
+}
+
+fn wait_for(client: &mut Client, replicas: i64) -> i64 {
+    match client.run(&format!("WAIT {replicas} 3000")) {
+        Ok(Value::Integer(count)) => count,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn wait_counts_another_region_only_with_the_writes_of_a_dead_coordinator() {
+    simulate(|| {
+        let cluster = &mut start("");
+        let mut client = cluster.client(3);
+        cluster.throttle_wan(Some(100_000));
+        take_lock_behind_ballast(cluster, 3);
+        assert_eq!(client.run("SET order 1").unwrap(), Value::ok());
+        cluster.kill(1);
+        let began = Instant::now();
+        while wait_for(&mut client, 3) < 3 {
+            assert!(began.elapsed() < 3 * WITHIN, "WAIT never counts the other region");
+        }
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        settle();
+        assert_eq!(run(cluster, 4, "GET order"), Value::bulk("1"));
+        assert_lock_is_held(cluster, 4);
+    });
+}
+
+#[test]
+fn wait_counts_no_replica_for_a_write_that_may_be_lost_with_the_home() {
+    simulate(|| {
+        let cluster = &mut start("");
+        let mut client = cluster.client(4);
+        assert_eq!(client.run("SET order 1").unwrap(), Value::ok());
+        [1, 2, 3].into_iter().for_each(|node| cluster.kill(node));
+        settle();
+        assert_eq!(wait_for(&mut client, 2), 1);
+        assert_eq!(client.run("SET order 2").unwrap(), Value::ok());
+        assert_eq!(wait_for(&mut client, 2), 2);
     });
 }

@@ -151,6 +151,13 @@ impl Cluster {
         self.cut_power_keeping(node, 0);
     }
 
+    /// The same loss without a reboot: the volume drops out, and is mounted again.
+    pub(crate) fn remount(&mut self, node: usize) {
+        self.kill(node);
+        self.disk(node).power_cut_prefix(0);
+        self.hosts.testbed.remount(node);
+    }
+
     fn cut_power_keeping(&mut self, node: usize, changes: usize) {
         self.kill(node);
         self.disk(node).power_cut_prefix(changes);

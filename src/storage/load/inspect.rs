@@ -129,10 +129,11 @@ impl LogInspector {
             return Err(io::Error::new(ErrorKind::NotFound, format!("{name}: there is no log")));
         };
         // Without a state file, assume a power loss, which accounts for the most torn tails.
-        let last_shutdown = state.as_ref().map_or(
-            LastShutdown { clean: false, machine_restarted: true },
-            node_state::last_shutdown_of,
-        );
+        let last_shutdown = state
+            .as_ref()
+            .map_or(LastShutdown { clean: false, machine_restarted: true }, |state| {
+                node_state::last_shutdown_of(&data, state)
+            });
         let has_bounds = !in_use && state.is_some_and(|state| state.directory.has_bounds);
         Ok(LogInspector { log, in_use, layout, last_shutdown, segments, has_bounds })
     }

@@ -1,8 +1,7 @@
 //! Keeps a second process out of a data directory, by flock(2) on a file in it.
 //!
-//! The inode number and change time of that file are the directory's *stamp*. Each start changes
-//! it, and no program can set it. So a copy of the files has another stamp than `life` records; only
-//! a snapshot of the whole file system has the same.
+//! That file also has an [inode mark](kvorum_runtime::inode_mark). Its inode number and change time
+//! stand in for a [birth stamp](super::birth_stamp) where the last start has left none.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read};
@@ -13,13 +12,12 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::log::disk::{FileMode, local_disk};
-use kvorum_runtime::if_simulated;
-use kvorum_runtime::thread;
 use kvorum_runtime::time::Instant;
+use kvorum_runtime::{if_simulated, inode_mark, thread};
 
 use super::with_path;
 
-const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 
 /// How long to wait for another process to release the directory: one that is shutting down, or one
 /// that only checks whether the directory is in use.
@@ -29,10 +27,24 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct DirLock {
     /// A simulated machine runs one process at a time, and needs none.
-    _file: Option<File>,
+    file: Option<File>,
     /// The stamp before the directory was locked.
     pub(super) previous_stamp: String,
     pub(super) stamp: String,
+}
+
+impl DirLock {
+    /// Whether the page cache still has what an earlier process has written since it
+    /// [marked](Self::mark_cache) it.
+    pub(super) fn has_cache_mark(&self) -> bool {
+        if_simulated!(kvorum_runtime::simulator::machine().has_inode_mark.get());
+        self.file.as_ref().is_some_and(inode_mark::is_set)
+    }
+
+    pub(super) fn mark_cache(&self) {
+        if_simulated!(kvorum_runtime::simulator::machine().has_inode_mark.set(true));
+        self.file.iter().for_each(inode_mark::set);
+    }
 }
 
 fn stamp_of(file: &File) -> io::Result<String> {
@@ -43,7 +55,7 @@ fn stamp_of(file: &File) -> io::Result<String> {
 pub(super) fn lock(dir: &Path) -> io::Result<DirLock> {
     if_simulated!({
         let stamp = kvorum_runtime::simulator::machine().dir_stamp.get().to_string();
-        Ok(DirLock { _file: None, previous_stamp: stamp.clone(), stamp })
+        Ok(DirLock { file: None, previous_stamp: stamp.clone(), stamp })
     });
     let path = dir.join(LOCK);
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
@@ -69,7 +81,7 @@ pub(super) fn lock(dir: &Path) -> io::Result<DirLock> {
     // A failure is harmless: the process id is only for error messages, and a stamp that is lost
     // only makes the directory look like a copy.
     let _ = write_process_id(&path);
-    Ok(DirLock { previous_stamp, stamp: stamp_of(&file)?, _file: Some(file) })
+    Ok(DirLock { previous_stamp, stamp: stamp_of(&file)?, file: Some(file) })
 }
 
 /// These are the first write and sync of a start, so the disk watchdog must see them. The
@@ -85,4 +97,9 @@ fn write_process_id(path: &Path) -> io::Result<()> {
 pub(crate) fn is_in_use(dir: &Path) -> bool {
     let Ok(file) = File::open(dir.join(LOCK)) else { return false };
     flock(&file, FlockOperation::NonBlockingLockShared).is_err()
+}
+
+/// The same as [`DirLock::has_cache_mark`], without the lock.
+pub(super) fn has_cache_mark(dir: &Path) -> bool {
+    File::open(dir.join(LOCK)).is_ok_and(|file| inode_mark::is_set(&file))
 }

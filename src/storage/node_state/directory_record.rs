@@ -8,6 +8,8 @@
 //! bounds yes                   the logs keep their [bounds](crate::log::bounds)
 //! epoch 7                      the file `topology` has at least this epoch
 //! files met group              those of these files that were seen
+//! born 1835021-1799…           its [stamp](super::birth_stamp), which differs in a copy
+//! mount 2                      how many starts have found that its page cache may have been lost
 //! ```
 //!
 //! An earlier release drops these lines when it starts. So a directory that it has run last is
@@ -19,6 +21,7 @@ use std::path::Path;
 
 use kvorum_base::id::NodeId;
 use kvorum_membership::history::{History, HistoryStage};
+use kvorum_runtime::host;
 
 use super::NodeState;
 use super::state_file::parse_hex_list;
@@ -38,6 +41,10 @@ pub struct DirectoryRecord {
     pub(crate) topology_epoch: u64,
     /// The names of the metadata files that it has had.
     pub(crate) files: BTreeSet<String>,
+    /// The stamp that the last start has given it.
+    pub(crate) birth_stamp: Option<String>,
+    /// How often it may have been mounted again; `None` if the last start has not marked the cache.
+    pub(crate) mount: Option<u64>,
 }
 
 /// A line that lists `values`, unless there are none.
@@ -58,7 +65,9 @@ impl DirectoryRecord {
         }
         text += &line("bounds", self.has_bounds.then_some("yes"));
         text += &line("epoch", Some(self.topology_epoch).filter(|epoch| *epoch > 0));
-        text + &line("files", &self.files)
+        text += &line("files", &self.files);
+        text += &line("born", &self.birth_stamp);
+        text + &line("mount", self.mount)
     }
 
     /// Parses the lines that `field` looks up by name; `None` if one is invalid.
@@ -82,7 +91,22 @@ impl DirectoryRecord {
             has_bounds: field("bounds") == Some("yes"),
             topology_epoch: field("epoch").unwrap_or("0").parse().ok()?,
             files: words("files").map(str::to_owned).collect(),
+            birth_stamp: field("born").map(str::to_owned),
+            mount: field("mount").map(str::parse).transpose().ok()?,
         })
+    }
+
+    /// Records a start. Without a mark in the cache, that is on a new mount.
+    pub(super) fn count_mount(&mut self, has_cache_mark: bool) {
+        self.mount = Some(self.mount.map_or(0, |count| count + u64::from(!has_cache_mark)));
+    }
+
+    /// Names the page cache that has the directory's unsynced writes; empty if the system does not say.
+    pub(super) fn cache_id(&self) -> String {
+        match (host::boot_id(), self.mount) {
+            (boot, Some(mount @ 1..)) if !boot.is_empty() => format!("{boot}+{mount}"),
+            (boot, _) => boot,
+        }
     }
 }
 
@@ -98,6 +122,12 @@ impl NodeState {
     /// What the directory records about itself.
     pub fn directory(&self) -> DirectoryRecord {
         self.with_state(|state| state.directory.clone())
+    }
+
+    /// Names the page cache that has the directory's unsynced writes. It changes with a reboot, and
+    /// when the volume is mounted again. It is empty if the system does not say.
+    pub fn cache_id(&self) -> String {
+        self.with_state(|state| state.directory.cache_id())
     }
 
     /// Persists the directory's owner and history.

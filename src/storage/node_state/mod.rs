@@ -12,8 +12,10 @@
 //! - `topology`: present once the topology has changed.
 //! - `users` and `users-source` ([`user_files`]): present once there are ACL users.
 //! - `lock`: locked by the running process, and contains its process id.
+//! - `stamp` ([`birth_stamp`]): tells the directory from a copy.
 
 pub mod absent_peers;
+mod birth_stamp;
 mod checksum;
 pub mod cluster_identity;
 pub mod decommission;
@@ -45,8 +47,8 @@ use kvorum_membership::incarnation::{Incarnation, IncarnationTable, StartHistory
 use kvorum_membership::lineage::Lineage;
 use kvorum_meta::persistent_state::PersistentState;
 use kvorum_ring::topology::{Epoch, Topology};
-use kvorum_runtime::host;
 use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::{host, info};
 
 use super::log::LogLayout;
 use super::log::disk::{FileMode, if_exists, is_disk_full, local_disk, trim_all};
@@ -54,6 +56,7 @@ use super::log::disk::{FileMode, if_exists, is_disk_full, local_disk, trim_all};
 use absent_peers::AbsentPeers;
 use cluster_identity::{ClusterIdentity, RotatedIdentity};
 use dir_lock::{DirLock, lock};
+use directory_record::DirectoryRecord;
 use file_check::{DamagedFiles, check_files, lasting_files_in};
 use log_owner::{LogOwner, discard_owners};
 use state_file::{NodeStateFile, PartialRepair, format, parse};
@@ -72,7 +75,7 @@ const GROUP: &str = "group";
 pub struct LastShutdown {
     /// It synced all its writes and recorded a clean shutdown.
     pub clean: bool,
-    /// The machine has rebooted since, so unsynced writes may be lost.
+    /// The machine has rebooted or the volume was mounted again, so unsynced writes may be lost.
     pub machine_restarted: bool,
 }
 
@@ -148,18 +151,29 @@ impl NodeState {
         if before.is_none() {
             directory.topology_epoch = topology_file::read(dir)?.map_or(0, |it| it.epoch().0);
         }
-        let last_shutdown = before.as_ref().map_or(LastShutdown::NONE, last_shutdown_of);
+        directory.count_mount(lock.has_cache_mark());
+        let last_shutdown =
+            before.as_ref().map_or(LastShutdown::NONE, |old| shutdown_before(old, &directory));
         let boot = match &before {
             None => Boot(1),
             Some(state) if state.clean => state.boot,
             Some(state) => next_boot(state.boot)?,
         };
-        let machine =
-            before.as_ref().map_or_else(host::boot_id, |state| state.machine_boot_id.clone());
+        let machine = before
+            .as_ref()
+            .map_or_else(|| directory.cache_id(), |state| state.machine_boot_id.clone());
         let mut starts =
             before.as_ref().map_or(StartHistory::without_nonces(0), |state| state.starts.clone());
         let recorded_stamp = before.as_ref().and_then(|state| state.stamp.as_ref());
-        let is_copy = recorded_stamp.map(|stamp| *stamp != lock.previous_stamp);
+        let is_copy = match &directory.birth_stamp {
+            Some(stamp) => Some(birth_stamp::read(dir).as_ref() != Some(stamp)),
+            None => recorded_stamp.map(|stamp| *stamp != lock.previous_stamp),
+        };
+        if is_copy == Some(true) {
+            info!(
+                "the data directory is a copy of its files, so it may lack writes of the original"
+            );
+        }
         let has_inherited_actor =
             is_copy == Some(false) && before.as_ref().is_some_and(|old| old.passes_actor_on);
         match has_inherited_actor {
@@ -183,6 +197,7 @@ impl NodeState {
         if before.is_none() && complete || is_copy == Some(true) {
             lineage.on_replaced();
         }
+        directory.birth_stamp = birth_stamp::renew(dir);
         let layout_made = Some(layout);
         let state = NodeStateFile {
             boot,
@@ -212,6 +227,8 @@ impl NodeState {
             trim_all(&*local_disk(), &dir.join("log"))?;
             write(dir, &state)?;
         }
+        // Only now, or a crash in between would hide the new mount.
+        lock.mark_cache();
         [FILE, peer_incarnations::FILE].into_iter().for_each(|name| reserve_replacement(dir, name));
         Ok(NodeState {
             dir: dir.to_owned(),
@@ -506,7 +523,7 @@ impl NodeState {
     /// The directory cannot be written. The next recovery may treat more as torn than necessary.
     pub fn record_recovery(&self, complete: bool, damaged: &BTreeSet<VnodeId>) -> io::Result<()> {
         self.update(|state| {
-            state.machine_boot_id = host::boot_id();
+            state.machine_boot_id = state.directory.cache_id();
             state.complete &= complete;
             state.damaged.extend(damaged);
         })
@@ -779,10 +796,16 @@ fn start_nonce() -> io::Result<u64> {
     Ok(host::random_u64()?.max(1))
 }
 
-/// How the process that wrote `state` ended, given the machine's current boot id.
-pub(crate) fn last_shutdown_of(state: &NodeStateFile) -> LastShutdown {
-    let machine = host::boot_id();
-    let same = !machine.is_empty() && state.machine_boot_id == machine;
+/// How the process that wrote `state` in `dir` ended.
+pub(crate) fn last_shutdown_of(dir: &Path, state: &NodeStateFile) -> LastShutdown {
+    let mut directory = state.directory.clone();
+    directory.count_mount(dir_lock::has_cache_mark(dir));
+    shutdown_before(state, &directory)
+}
+
+/// The same, given the `directory` with this start recorded.
+fn shutdown_before(state: &NodeStateFile, directory: &DirectoryRecord) -> LastShutdown {
+    let same = !state.machine_boot_id.is_empty() && state.machine_boot_id == directory.cache_id();
     LastShutdown { clean: state.clean, machine_restarted: !same }
 }
 

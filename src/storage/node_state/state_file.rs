@@ -7,7 +7,7 @@
 //! start 12              number of starts from this directory; never repeats
 //! clean no
 //! whole no              acknowledged writes may be missing and are not yet restored
-//! machine 7cd9b1c5-…    the machine's boot id when recovery last completed
+//! machine 7cd9b1c5-…    the page cache's id when recovery last completed
 //! vnodes 256
 //! lanes 4
 //! cluster 00c0ffee00c0ffee
@@ -20,7 +20,7 @@
 //! remote yes            the same for a repair from another region
 //! heir yes              the next start inherits the lasting actor; only after a clean shutdown
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`kvorum_membership::incarnation`])
-//! stamp 1835021-17…     differs in a copy of the directory ([`super::dir_lock`])
+//! stamp 1835021-17…     of the file `lock` ([`super::dir_lock`])
 //! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`kvorum_membership::lineage`])
 //! forked 1a2b3c4d5e60000    the timestamp at which the node learned of that fork
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])

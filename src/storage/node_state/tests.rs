@@ -265,13 +265,14 @@ fn older_formats_are_read_and_replaced() {
         node_state.record_recovery(true, &BTreeSet::new()).unwrap();
         let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
         let stamp = node_state.state_file().stamp.unwrap();
+        let born = node_state.directory().birth_stamp.unwrap();
         let (machine, mark) = (host::boot_id(), node_state.incarnation().nonce);
         assert_eq!(
             text,
             checksum::insert(&format!(
                 "kvorum-life 3\nboot 41\nstart {start}\nclean no\nwhole yes\n\
                      machine {machine}\nvnodes 256\nlanes 4\ncluster 0000000000c0ffee\n\
-                     marks {mark:016x}\nstamp {stamp}\nid {mark:x}\n"
+                     marks {mark:016x}\nstamp {stamp}\nid {mark:x}\nborn {born}\nmount 0\n"
             ))
         );
     }
@@ -330,7 +331,46 @@ fn no_flipped_bit_or_truncation_changes_what_the_state_file_says() {
         fs::write(&path, &damaged).unwrap();
         if let Ok(Some(found)) = read(dir.path()) {
             let (machine_boot_id, stamp) = (intact.machine_boot_id.clone(), intact.stamp.clone());
-            assert_eq!(NodeStateFile { machine_boot_id, stamp, ..found }, intact);
+            let birth_stamp = intact.directory.birth_stamp.clone();
+            let directory = DirectoryRecord { birth_stamp, ..found.directory.clone() };
+            assert_eq!(NodeStateFile { machine_boot_id, stamp, directory, ..found }, intact);
         }
     }
+}
+
+fn run_in(dir: &Path, script: &str) {
+    let mut command = std::process::Command::new("sh");
+    assert!(command.args(["-ec", script]).current_dir(dir).status().unwrap().success());
+}
+
+#[test]
+fn only_another_birth_stamp_makes_a_directory_a_copy() {
+    let cases = [
+        ("chmod -R u+w data; chown -R $(id -u) data; touch data/lock", false),
+        ("mv data moved; mv moved data", false),
+        ("cp -a data copy; rm -r data; mv copy data", true),
+        ("cp -a data copy; ln -P data/stamp old; cp -a copy/. data", true),
+    ];
+    for (script, is_copy) in cases {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("data");
+        open_state(&dir).unwrap().record_lineage(Lineage::default(), Hlc::ZERO).unwrap();
+        run_in(parent.path(), script);
+        assert_eq!(open_state(&dir).unwrap().lineage().is_intact(), !is_copy, "{script}");
+    }
+}
+
+/// A new inode has no mark, like one that is read from the disk again.
+#[test]
+fn lost_page_cache_counts_as_a_reboot_until_the_log_is_recovered() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = open_state(dir.path()).unwrap().cache_id();
+    assert_eq!(open_state(dir.path()).unwrap().cache_id(), first);
+    fs::remove_file(dir.path().join("lock")).unwrap();
+    assert!(open_state(dir.path()).unwrap().machine_restarted());
+    let node_state = open_state(dir.path()).unwrap();
+    assert!(node_state.machine_restarted() && node_state.cache_id() != first);
+    node_state.record_recovery(true, &BTreeSet::new()).unwrap();
+    drop(node_state);
+    assert!(!open_state(dir.path()).unwrap().machine_restarted());
 }

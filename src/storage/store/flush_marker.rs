@@ -13,6 +13,8 @@
 //!
 //! Invariant: while a vnode has a marker, it stores no write that the marker covers.
 
+use std::sync::atomic::Ordering;
+
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
@@ -247,10 +249,15 @@ impl VnodeWrite<'_> {
         seen.encode(&mut value);
         let put = Mutation::Put { value: value.into(), expire: Expire::Clear };
         self.apply(&key, &put, actor, out).expect("a SET cannot exceed the sibling limit");
-        self.vnode.flush_markers.record(scope, &seen);
+        self.record_flush(scope, &seen);
         survivors.internal.push(key.to_vec());
         self.clear_except(survivors, scope, &seen);
         true
+    }
+
+    fn record_flush(&mut self, scope: FlushScope, seen: &CausalContext) {
+        self.store.flush_count.fetch_add(1, Ordering::Release);
+        self.vnode.flush_markers.record(scope, seen);
     }
 
     /// Scans all keys for the writes to flush.
@@ -323,7 +330,7 @@ impl VnodeWrite<'_> {
     /// Removes the writes that a marker covers. This logs nothing, because the marker follows them
     /// in the log.
     fn clear_covered(&mut self, scope: FlushScope, seen: &CausalContext) {
-        self.vnode.flush_markers.record(scope, seen);
+        self.record_flush(scope, seen);
         let all = self.vnode.flush_summary.last_dots_if_total(scope);
         if all.is_some_and(|last| last.iter().all(|&dot| seen.contains(dot))) {
             return self.clear_except(self.internal_survivors(), scope, seen);
@@ -451,6 +458,11 @@ impl Store {
                 self.seed().hash_key(&flush_marker_key(vnode, self.main_vnodes, *scope))
             })
             .collect()
+    }
+
+    /// A number that grows before a flush marker is stored or changed; 0 before the first.
+    pub fn flush_count(&self) -> u64 {
+        self.flush_count.load(Ordering::Acquire)
     }
 
     /// The causal context of a missing key: the writes that flush markers cover.

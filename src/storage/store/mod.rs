@@ -176,6 +176,8 @@ pub struct Store {
     promised_ms: AtomicU64,
     /// The time of the latest dots, in milliseconds, if that is in the future; otherwise 0.
     future_dots_ms: AtomicU64,
+    /// How many flush markers have been stored or changed.
+    flush_count: AtomicU64,
     has_all_members: AtomicBool,
     /// Whether this node is the only one in the cluster: see [`single_node`].
     is_single_node: AtomicBool,
@@ -521,6 +523,7 @@ impl Store {
         let vnodes = vnode_capacity(main_vnodes);
         Store {
             main_vnodes,
+            flush_count: AtomicU64::new(0),
             map: VnodeTables::new(vnodes),
             vnodes: (0..vnodes).map(|_| Mutex::default()).collect(),
             promised_ms: AtomicU64::new(0),

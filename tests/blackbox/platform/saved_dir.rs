@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use tempfile::TempDir;
 
@@ -28,12 +29,22 @@ impl Testbed {
     /// A copy that the node cannot tell from the original, like a snapshot of its file system.
     pub(crate) fn snapshot_dir(&self, id: usize) -> SavedDir {
         let saved = self.copy_dir(id);
-        let [lock, life] = ["lock", "life"].map(|name| saved.0.path().join("data").join(name));
+        let [lock, link, life] =
+            ["lock", "stamp", "life"].map(|name| saved.0.path().join("data").join(name));
         let lock = fs::metadata(lock).expect("a lock file");
-        let stamp = format!("stamp {}-{}.{}", lock.ino(), lock.ctime(), lock.ctime_nsec());
+        let restamp = |line: &str| match line.split(' ').next() {
+            Some("stamp") => {
+                format!("stamp {}-{}.{}\n", lock.ino(), lock.ctime(), lock.ctime_nsec())
+            }
+            Some("born") => {
+                let link = fs::symlink_metadata(&link).expect("a stamp");
+                let born_at = link.created().unwrap().duration_since(UNIX_EPOCH).unwrap();
+                format!("born {}-{}\n", link.ino(), born_at.as_nanos())
+            }
+            _ => format!("{line}\n"),
+        };
         let text = fs::read_to_string(&life).expect("a state file");
-        let old = text.lines().find(|line| line.starts_with("stamp ")).expect("a stamp");
-        fs::write(life, text.replace(old, &stamp)).expect("a writable file");
+        fs::write(life, String::from_iter(text.lines().map(restamp))).expect("a writable file");
         saved
     }
 

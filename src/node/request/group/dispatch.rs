@@ -2,7 +2,6 @@
 //! request.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
@@ -17,6 +16,7 @@ use crate::request::{Executor, run_detached};
 use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_coordinator::blocked_queue::{UnblockReason, WaiterId};
 use kvorum_linear::replica::GroupRoute;
+use kvorum_linear::replica::election_outlook::ElectionOutlook;
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::task::yield_now;
@@ -28,6 +28,8 @@ pub(in crate::request) const CROSS_GROUP: &str =
     "CROSSSLOT Keys in request belong to different keyspaces, one of level linear";
 const NO_LEADER: &str =
     "CLUSTERDOWN no majority of this keyspace's replicas is reachable, nothing was done";
+const NOT_ELECTED: &str =
+    "CLUSTERDOWN this keyspace's replicas have elected no leader, nothing was done";
 const STALLED: &str = "CLUSTERDOWN this keyspace's replicas have elected no leader, nothing was \
     done; if most of them were restored or lost their data, run `kvorum cluster recover`";
 const NOT_SERVING: &str =
@@ -74,16 +76,16 @@ impl Router {
             GroupRoute::Forward(_) | GroupRoute::Down if request.session_tag.is_some() => {
                 Some(RequestOutcome::Replied(FwdStatus::Unserved))
             }
-            GroupRoute::Serve | GroupRoute::Down
-                if group.is_deciding(route) || is_behind_queue() =>
-            {
-                None
-            }
+            GroupRoute::Serve if group.is_deciding(route) || is_behind_queue() => None,
+            GroupRoute::Down if group.awaits_decision() || is_behind_queue() => None,
             GroupRoute::Serve => scheduler?.execute_as_leader(batch, request, out, take),
             GroupRoute::Wait => None,
             GroupRoute::Down => {
-                let is_stalled = group.is_stalled.load(Ordering::Relaxed);
-                let why = if is_stalled { STALLED } else { NO_LEADER };
+                let why = match *group.outlook.lock() {
+                    ElectionOutlook::DataLost => STALLED,
+                    ElectionOutlook::Delayed => NOT_ELECTED,
+                    _ => NO_LEADER,
+                };
                 Some(self.coordinator.cluster_down(out, why))
             }
             GroupRoute::Forward(leader) => {
@@ -118,8 +120,7 @@ impl Router {
         group: &LinearGroup,
         waiting: DeferredRequest,
     ) -> Option<DeferredRequest> {
-        let is_late =
-            waiting.routing_deadline <= batch.monotonic && !group.is_deciding(group.route());
+        let is_late = waiting.routing_deadline <= batch.monotonic && !group.awaits_decision();
         waiting.resume(&self.local, batch, &mut |batch, request, out, take| {
             let outcome = self.dispatch_to_leader(batch, group, request, true, out, take);
             outcome.or_else(|| is_late.then(|| reply_error(out, NOT_SERVING)))

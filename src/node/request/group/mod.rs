@@ -28,6 +28,7 @@ use kvorum_base::id::VnodeId;
 use kvorum_base::limits::VNODES_MAX;
 use kvorum_linear::receipts::served::ServedSessions;
 use kvorum_linear::replica::GroupRoute;
+use kvorum_linear::replica::election_outlook::ElectionOutlook;
 use kvorum_ring::topology::groups::{GroupId, GroupSpec};
 use kvorum_runtime::lock::{Mutex, RwLock};
 
@@ -44,8 +45,9 @@ pub struct LinearGroup {
     pub(crate) queue: Arc<WaitingQueue>,
     /// The requests blocked on its keys. The table outlives a reload of the store.
     pub(crate) blocked: Arc<BlockedClients>,
-    /// Whether it has no leader although a majority of its voters is reachable.
-    pub(crate) is_stalled: AtomicBool,
+    pub(crate) outlook: Mutex<ElectionOutlook>,
+    /// Whether the decision of its session has waited so long for a leader that other requests fail.
+    pub(crate) is_decision_overdue: AtomicBool,
     /// Whether its driver has had nothing to do for a while.
     pub(crate) is_idle: AtomicBool,
     pub(crate) lock_waiters: Arc<LockWaiters>,
@@ -76,7 +78,8 @@ impl LinearGroup {
             is_idle: AtomicBool::new(false),
             queue,
             blocked: Arc::new(BlockedClients::of_group(spec.id)),
-            is_stalled: AtomicBool::new(false),
+            outlook: Mutex::default(),
+            is_decision_overdue: AtomicBool::new(false),
             leader_term: AtomicU64::new(0),
             known_commit: AtomicU64::new(0),
             session: RwLock::default(),

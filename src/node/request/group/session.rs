@@ -57,6 +57,11 @@ impl LinearGroup {
         self.session.read().as_ref().is_some_and(|session| !self.check_session(session, route))
     }
 
+    /// The same, unless it has waited so long for a leader that other requests should fail.
+    pub(super) fn awaits_decision(&self) -> bool {
+        self.is_deciding(self.route()) && !self.is_decision_overdue.load(Ordering::Relaxed)
+    }
+
     /// What to remember of a request for the leader.
     pub(super) fn leader_forward(
         &self,

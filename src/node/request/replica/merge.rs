@@ -353,7 +353,9 @@ impl ReplicaReceiver {
                 return MergeResult::of(MergeOutcome::LacksBase);
             }
         }
-        let merged = self.merge_all(batch, &all, &Watermark::NONE);
+        let mut merge = || self.merge_all(batch, &all, &Watermark::NONE);
+        let is_flush = all.first().is_some_and(|one| flush_marker_scope(one.key).is_some());
+        let merged = if is_flush { block_in_place(merge) } else { merge() };
         MergeResult { is_new_txn: merged == MergeOutcome::Changed, ..MergeResult::of(merged) }
     }
 
