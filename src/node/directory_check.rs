@@ -210,9 +210,7 @@ impl DirectoryCheck {
     }
 
     fn send(&self, peer: MemberIndex, message: &Message<'_>) {
-        if let Some(link) = self.replication.outbox(peer)
-            && self.replication.supports(peer, Capability::Lineage)
-        {
+        if let Some(link) = self.replication.outbox(peer) {
             // If the link is closed, the next one begins with the same.
             let _ = link.send(message);
         }
@@ -307,12 +305,6 @@ impl DirectoryCheck {
         {
             debug!(%why, "cannot persist the members' capabilities; JSON writes wait for that");
         }
-        let uses_receipts = self.replication.member_without(Capability::Receipts).is_none();
-        if uses_receipts != state.uses_receipts()
-            && let Err(why) = state.record_receipts(uses_receipts)
-        {
-            debug!(%why, "cannot persist the members' capabilities; the next handshake tries again");
-        }
         // Checked first: it must be seen that a removal is what has linked all members.
         let are_all_linked = self.cluster.peers().all(|peer| self.replication.is_linked(peer));
         if let Err(why) = self.review_removals() {
@@ -346,13 +338,9 @@ impl DirectoryCheck {
     /// The actor of a directory that all members have checked.
     fn checked_actor(&self) -> Actor {
         let (state, me) = (&self.engine.node_state, self.cluster.id());
-        // An earlier release would take each write of a drawn actor for an orphan.
-        match self.replication.member_without(Capability::Lineage) {
-            Some(_) => Actor::new(me, state.boot()),
-            None if self.is_actor_unique.load(Ordering::Acquire) => {
-                state.incarnation().lasting_actor(me)
-            }
-            None => state.unused_actor(me),
+        match self.is_actor_unique.load(Ordering::Acquire) {
+            true => state.incarnation().lasting_actor(me),
+            false => state.unused_actor(me),
         }
     }
 

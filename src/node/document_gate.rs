@@ -1,8 +1,8 @@
 //! Decides from when a cluster takes JSON documents, which 0.2.0 would take for corrupt records.
 //!
-//! A node allows them once it has seen every member announce [`Capability::Documents`], or a peer
-//! that allows them already. That is final. It is first written to the node's state file, in a
-//! format that 0.2.0 refuses, and from then on no node of that release gets a link.
+//! That release gets no link here, but a peer of 0.3.0 may pass writes on to it. So a node allows
+//! documents once it has seen every member, or a peer that allows them already. That is final. It is
+//! first written to the node's state file, in a format that 0.2.0 refuses.
 
 use std::io;
 
@@ -13,17 +13,12 @@ use super::replication::Replication;
 
 /// Handles the capabilities in a peer's handshake. After an error the link must not come up.
 pub(super) fn on_handshake(state: &NodeState, peer: Capabilities) -> io::Result<()> {
-    if state.allows_documents() && !peer.has(Capability::Documents) {
-        return Err(io::Error::other(
-            "the cluster may have JSON documents, which the peer's release cannot read; upgrade it",
-        ));
-    }
     if peer.has(Capability::DocumentsAllowed) { state.allow_documents() } else { Ok(()) }
 }
 
 /// Whether documents are refused, although all members can read them.
 pub(super) fn is_due(state: &NodeState, replication: &Replication) -> bool {
-    !state.allows_documents() && replication.member_without(Capability::Documents).is_none()
+    !state.allows_documents() && replication.unseen_member().is_none()
 }
 
 #[cfg(test)]
@@ -35,19 +30,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_release_is_locked_out_for_good_once_a_peer_allows_documents() {
+    fn state_file_changes_its_format_once_a_peer_allows_documents() {
         let dir = tempfile::tempdir().unwrap();
         let layout = LogLayout { vnodes: 4, lanes: 1, cluster: 1 };
         let identity = ClusterIdentity { cluster: 1, seed: HashSeed(1) };
         let open = || NodeState::open(dir.path(), layout, &[identity]).unwrap();
         let has_format =
             |head| std::fs::read_to_string(dir.path().join("life")).unwrap().starts_with(head);
-        let upgraded = Capabilities::SUPPORTED.without(Capability::DocumentsAllowed);
-        let older = upgraded.without(Capability::Documents);
-        on_handshake(&open(), upgraded).unwrap();
-        on_handshake(&open(), older).unwrap();
+        let supported = Capabilities::supported();
+        on_handshake(&open(), supported.without(Capability::DocumentsAllowed)).unwrap();
         assert!(has_format("kvorum-life 3"));
-        on_handshake(&open(), Capabilities::SUPPORTED).unwrap();
-        assert!(on_handshake(&open(), older).is_err() && has_format("kvorum-life 4"));
+        on_handshake(&open(), supported).unwrap();
+        assert!(has_format("kvorum-life 4"));
     }
 }

@@ -197,16 +197,11 @@ impl Node {
                 // An earlier release would take over from this node.
                 message.clock_skewed &= supports(Capability::MajorityTime);
                 message.own.is_clock_confirmed &= supports(Capability::MajorityTime);
-                message.own.needs_eviction &= supports(Capability::PeerEviction);
-                message.own.is_busy = supports(Capability::BusyReports)
-                    && peer.is_some_and(|peer| self.is_busy_for(peer, &message.own));
-                if !supports(Capability::DiskStalls) {
-                    (message.own.disk_wait_ms, message.own.is_disk_stalled) = (0, false);
-                }
+                message.own.is_busy = peer.is_some_and(|peer| self.is_busy_for(peer, &message.own));
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
                 // A heartbeat that cannot be sent now is useless later.
-                let _ = links.gossip().send_with(to, &bytes, supports(Capability::GossipDeltas));
+                let _ = links.gossip().send_with(to, &bytes, true);
             }
             Effect::Changed { node, state } => {
                 if state != MemberState::Alive {

@@ -85,7 +85,6 @@ use kvorum_value::context_token::TokenSigner;
 use access::AccessControl;
 use cluster::Cluster;
 use cluster::apply_topology::peer_addresses;
-use cluster::capabilities::Capabilities;
 use cluster::disk_state::DiskStatus;
 use common::batch::{Batch, ReplyTo, take_once};
 use common::options::Options;
@@ -174,9 +173,7 @@ impl Node {
         let cluster = Arc::new(Cluster::new(&options, &engine.node_state, &metrics));
         cluster.mark_only_replicas(&engine);
         let timeout_ms = options.request_timeout_ms;
-        let assumed = Capabilities::assumed_at_start(engine.node_state.uses_receipts());
-        let replication =
-            Replication::new(&cluster, options.stream_backlog, timeout_ms, assumed, &metrics);
+        let replication = Replication::new(&cluster, options.stream_backlog, timeout_ms, &metrics);
         let replication = Arc::new(replication);
         let pubsub = Arc::new(PubSub::new(&cluster, &replication));
         let executor =
@@ -264,7 +261,7 @@ impl Node {
         let (keyring, encryption) = (self.cluster.keyring.clone(), self.cluster.encryption.clone());
         let options = peer::options::Options { keyring, encryption, resolver, ..options };
         self.linear.apply_topology();
-        self.replication.update_peer_formats(&self.engine);
+        self.replication.update_store_links(&self.engine);
         self.cluster.update_gossip(|gossip, _| gossip.set_log_end(losses.log_end.ms()), drop);
         let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));
         self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listeners)?);
@@ -366,7 +363,7 @@ impl Node {
             for peer in self.replication.tick() {
                 self.repair.pending_sync.update(|pending, _| pending.on_backlog_dropped(peer));
             }
-            self.replication.update_peer_formats(&self.engine);
+            self.replication.update_store_links(&self.engine);
             self.repair.poll_config_check();
             self.repair.poll_absent_peers();
             self.repair.poll_recovery();

@@ -31,8 +31,8 @@ use kvorum_peer::stream_receiver::PendingSeqs;
 use kvorum_raft::log::Term;
 use kvorum_resp::reply::Reply;
 use kvorum_resp::scanner::RequestScanner;
+use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_ring::topology::groups::GroupId;
-use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::block_in_place;
 use kvorum_runtime::{debug, error};
@@ -141,8 +141,6 @@ impl PeerHandler for NodePeerHandler {
         let handshake = HandshakeInfo::decode(handshake).map_err(|error| error.to_string())?;
         let keyspaces = || node.linear.keyspace_summary();
         node.cluster.check_peer_config(&node.engine.node_state, index, &handshake, &keyspaces)?;
-        let supports_users = handshake.capabilities.has(Capability::Users);
-        node.topology.check_peer_users(supports_users)?;
         node.cluster
             .routes
             .set_allows_together(index, handshake.capabilities.has(Capability::LayoutTogether));
@@ -187,16 +185,13 @@ impl PeerHandler for NodePeerHandler {
         if node.cluster.set_disowned(index, false) || is_behind {
             node.cluster.update_local_state(&node.engine);
         }
-        if supports_users {
-            node.topology.expect_users(peer);
-        }
+        node.topology.expect_users(peer);
         node.repair.expiry.on_link_up(peer);
         node.replication.record_link_up(index);
         node.on_peer_linked(peer, index, life, handshake.is_lossy);
         node.repair.begin_stream(index, &handshake, link);
         node.directory_check.on_link_up(index);
         node.limiter.settings.on_link_up(index);
-        node.cluster.set_supports_handover(index, handshake.capabilities.has(Capability::Handover));
         node.cluster.set_client_address(peer, handshake.client_address.as_ref());
         node.cluster.set_listener_ports(peer, handshake.listener_ports);
         if handshake.has_replaced_peer {
@@ -205,14 +200,12 @@ impl PeerHandler for NodePeerHandler {
         node.replication.send_status(index, &node.engine);
         node.topology.on_peer_epoch(index, handshake.epoch);
         node.linear.on_link_up(peer);
-        node.topology.on_meta_link_up(index, handshake.epoch > Epoch(0));
-        if supports_users {
-            node.topology.send_users(peer);
-        }
+        node.topology.on_meta_link_up(index);
+        node.topology.send_users(peer);
         node.repair.gc.on_gc_link_up(index);
         node.regions.on_link_up(peer);
         node.executor.forwarder.served_pops.on_link_up(index, handshake.run);
-        node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
+        node.pubsub.link_up(index);
         node.metrics.connected_peers.add(1);
         debug!(%peer, boot = boot.0, "peer connected");
         Ok(())

@@ -14,7 +14,6 @@ use kvorum_base::wire::WireWrite;
 use kvorum_coordinator::routing_table::RoutingTable;
 use kvorum_peer::message::Message;
 
-use super::cluster::capabilities::Capability;
 use super::request::Executor;
 
 /// The rest of a longer report is ignored.
@@ -53,9 +52,7 @@ impl ReadReporter {
             }
         }
         for (peer, reads) in reports {
-            if replication.supports(peer, Capability::ReadReports)
-                && let Some(link) = replication.outbox(peer)
-            {
+            if let Some(link) = replication.outbox(peer) {
                 let _ = link.send(&Message::ReadReport { reads: &reads });
             }
         }

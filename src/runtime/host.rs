@@ -25,6 +25,12 @@ pub fn boot_id() -> String {
     read_proc("sys/kernel/random/boot_id").trim().to_owned()
 }
 
+/// Whether a simulation wants this node to have only the capabilities of the previous release.
+pub fn simulates_previous_release() -> bool {
+    if_simulated!(simulator::machine().is_previous_release.get());
+    false
+}
+
 pub fn process_id() -> u32 {
     if_simulated!(simulator::current_process().0);
     std::process::id()

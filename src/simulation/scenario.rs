@@ -1,5 +1,6 @@
 //! What a seed stands for: a set-up, and the faults and conditions that it is put through.
-//! `SIM_SCENARIO` selects the seeds whose scenario has its value in its name.
+//! `SIM_SCENARIO` selects the seeds whose scenario has its value in its name. Every fourth seed runs
+//! one node with only the capabilities of the previous release.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use fastrand::Rng;
 use crate::harness::degraded::{AnySetup, draw_plan};
 use crate::harness::schedule::{DEGRADATION, Fault};
 use crate::harness::{Plan, Totals, dynamo, linear};
+use crate::platform::PREVIOUS_RELEASE_ON;
 use crate::support::env::env_or;
 
 use super::seeds::{chosen_range, chosen_seed, run_here, run_in_processes};
@@ -83,6 +85,7 @@ fn cluster_keeps_its_promises_whatever_fails() {
     if let Some(seed) = chosen_seed() {
         return run_here(seed, move || {
             let (scenario, totals) = (Scenario::of(seed), Totals::default());
+            PREVIOUS_RELEASE_ON.set((seed % 4 == 3).then(|| fastrand::usize(1..=3)));
             scenario.run(seed, &totals).unwrap_or_else(|why| panic!("{scenario}: {why}"));
             let totals = totals.0.into_inner().unwrap();
             let counts = ["requests acknowledged", "users deleted", "users kept"];

@@ -65,8 +65,6 @@ pub enum ApplyError {
     RecordTooLarge,
     /// Too many insertions at one list position: no element name is left between the neighbours.
     TooManyInsertions,
-    /// A member runs a release that cannot read streams.
-    StreamsUnsupported,
     /// A member may run a release that cannot read documents.
     DocumentsUnsupported,
     /// The disk has no space for the write's record.
@@ -90,9 +88,6 @@ impl std::fmt::Display for ApplyError {
             ApplyError::TooManyInsertions => f.write_str(
                 "ERR too many elements were inserted at one position of the list, nothing was \
                  done",
-            ),
-            ApplyError::StreamsUnsupported => f.write_str(
-                "ERR streams need all nodes of the cluster to be upgraded, nothing was done",
             ),
             ApplyError::DocumentsUnsupported => f.write_str(
                 "ERR JSON documents need every member to have been seen with version 0.3.0 or \

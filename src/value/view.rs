@@ -176,11 +176,6 @@ pub trait KeyReader {
         true
     }
 
-    /// Whether a member is known to run a release that reads no RDB payloads.
-    fn has_outdated_peer(&self) -> bool {
-        false
-    }
-
     /// The signer for context tokens.
     fn token_signer(&self) -> TokenSigner {
         TokenSigner::new(HashSeed(0))

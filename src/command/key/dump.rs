@@ -132,7 +132,7 @@ fn encode_payload(
     view: &KeyView<'_>,
 ) -> Result<Vec<u8>, WrongType> {
     let encode = |value: DumpValue<'_>| {
-        if call.views.has_outdated_peer() || value.has_repeated_entry_id() {
+        if value.has_repeated_entry_id() {
             return encode_native(&value);
         }
         let mut value = value.into_rdb();

@@ -10,7 +10,7 @@ use kvorum_rdb::payload::append_footer;
 use kvorum_resp::reply::Protocol;
 use kvorum_value::element::Element;
 use kvorum_value::mutation::{Edit, Expire, Mutation};
-use kvorum_value::view::{KeyReader, KeyView, ValueKind};
+use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::dump;
 
@@ -156,42 +156,22 @@ fn payload_matches_golden_bytes() {
     }
 }
 
-/// The keys of a model, on a node that has a peer of an earlier release.
-struct WithOutdatedPeer<'m>(&'m Model);
-
-impl KeyReader for WithOutdatedPeer<'_> {
-    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
-        self.0.view(key)
-    }
-
-    fn has_outdated_peer(&self) -> bool {
-        true
-    }
-}
-
 #[test]
-fn native_payloads_are_written_for_outdated_peers_and_restored() {
+fn native_payloads_of_earlier_releases_are_restored() {
     let mut model = populated_model();
-    let payloads = KINDS.map(|(name, _)| {
-        let (views, request) = (WithOutdatedPeer(&model), [b"DUMP", name]);
-        let (reply, _) = invoke(&views, model.now, Protocol::Resp2, dump::dump_key, &request);
-        let start = reply.iter().position(|&byte| byte == b'\n').expect("a length") + 1;
-        reply[start..reply.len() - 2].to_vec()
-    });
+    let bodies: [&[u8]; 5] = [
+        b"KV\x01\x00text\0\xff",
+        b"KV\x01\x01\x03\x01a\x01b\x01a",
+        b"KV\x01\x02\x03\x01f\x011\x00\x00\x00\x00\x04late\x01v\x81\xb0\x8f\xe6\xb2w",
+        b"KV\x01\x03\x02\x01m\x01n",
+        b"KV\x01\x04\x02\x01n\0\0\0\0\0\0\xf0\xff\x01m\0\0\0\0\0\0\xf8\x3f",
+    ];
+    let payloads = bodies.map(|body| dump::append_checksum(body.to_vec()));
+    assert_eq!(payloads[0][10..], [75, 161, 80, 51, 29, 41, 91, 242]);
     for ((name, kind), payload) in KINDS.iter().zip(&payloads) {
         assert_eq!(model.run(&[b"RESTORE", b"copy", b"0", payload, b"REPLACE"]), b"+OK\r\n");
         assert_eq!(key_state(&model, b"copy"), key_state(&model, name), "{kind:?}");
     }
-    assert_eq!(payloads[0][10..], [75, 161, 80, 51, 29, 41, 91, 242]);
-    let [string, list, hash, set, zset] = payloads.each_ref().map(|all| &all[..all.len() - 8]);
-    assert_eq!(string, b"KV\x01\x00text\0\xff");
-    assert_eq!(list, b"KV\x01\x01\x03\x01a\x01b\x01a");
-    assert_eq!(zset, b"KV\x01\x04\x02\x01n\0\0\0\0\0\0\xf0\xff\x01m\0\0\0\0\0\0\xf8\x3f");
-    assert_eq!(hash[..5], *b"KV\x01\x02\x03");
-    for field in [&b"\x01f\x011\x00"[..], b"\x00\x00\x00", b"\x04late\x01v\x81\xb0\x8f\xe6\xb2w"] {
-        assert!(hash.windows(field.len()).any(|window| window == field), "{field:?} in {hash:?}");
-    }
-    assert!(set == b"KV\x01\x03\x02\x01m\x01n" || set == b"KV\x01\x03\x02\x01n\x01m");
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::capabilities::Capability;
 use crate::common::clock;
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::restore_marker::finishing_command;
@@ -224,9 +223,6 @@ impl Backups {
         let silent = || format!("TRYAGAIN {to} does not answer");
         let peer = self.cluster.routes.index(to).filter(|&peer| self.replication.is_linked(peer));
         let peer = peer.ok_or_else(silent)?;
-        if !self.replication.supports(peer, Capability::Backups) {
-            return Err(format!("ERR {to} runs a release without backups; upgrade it"));
-        }
         let request = request.encode();
         let replies = self.executor.query_peers(vec![peer], REPORT_KIND, &request, REPLY_TIMEOUT);
         let reply = replies.await.pop().ok_or_else(silent)?;

@@ -1,76 +1,16 @@
-//! The optional features that a node announces in the link handshake, so that releases can be mixed
-//! in one cluster.
+//! The optional features that a node announces in the link handshake, so that a release can be mixed
+//! with the previous one. A peer that lacks a feature of that release gets no link.
 
-/// A feature that a peer may lack. The value is its bit in the handshake, and never changes.
+use kvorum_runtime::host;
+
+/// A feature that a linked peer may lack. The value is its bit in the handshake, and never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Capability {
-    /// GC watermarks.
-    GcWatermarks = 0,
-    /// Transactions: several records that form one change.
-    Txns = 1,
-    /// More than one database.
-    Databases = 2,
     /// A single coordinator for all vnodes ([`kvorum_ring::layout`]). Depends on the node's
     /// settings, not only on its release.
     LayoutTogether = 3,
-    /// Large records sent in fragments, and acknowledgements that skip them.
-    LargeRecords = 4,
-    /// Flush markers.
-    FlushMarkers = 5,
-    /// Cluster-wide pub/sub.
-    PubSub = 6,
-    /// Stepping back for a returning coordinator ([`kvorum_coordinator::handover`]).
-    Handover = 7,
-    /// Groups of level `linear`.
-    Linear = 8,
-    /// Dependent records, requests for their entries, states in parts, and streams.
-    PartialValues = 9,
-    /// ACL users, in the metadata group and in scripts.
-    Users = 10,
-    /// Requests for its part of `KV.REPORT`.
-    Reports = 12,
-    /// [Author watermarks](kvorum_causality::watermark).
-    AuthorWatermarks = 13,
-    /// Reports of a full disk within a `linear` group.
-    LinearDiskFull = 14,
-    /// Changes of the users as deltas.
-    UserDeltas = 15,
-    /// Several files of a `linear` group's copy in one message.
-    LinearFileBatches = 16,
-    /// Requests for its part of a backup.
-    Backups = 17,
-    /// Regions in the topology.
-    Regions = 18,
-    /// Requests across shards, and `linear` keyspaces of several groups.
-    Shards = 19,
-    /// Eviction for a peer that asks for it in its heartbeats.
-    PeerEviction = 20,
-    /// [Drawn actors](kvorum_base::id), the [lineage](kvorum_membership::lineage), and resume points.
-    Lineage = 21,
-    /// [Region handover](kvorum_coordinator::region_handover), and catch-ups between regions.
-    RegionHandover = 23,
-    /// The state of the disk in heartbeats.
-    DiskStalls = 25,
-    /// Multi-key commands that are forwarded whole, and barriers between exchanges and streams.
-    MultiKey = 27,
-    /// Reports of the commands that a forwarded script was denied.
-    ScriptDenials = 33,
-    /// Reports of reads to the node that evicts their keys.
-    ReadReports = 34,
-    /// Heartbeats that say that a long command delays the sender.
-    BusyReports = 35,
-    /// Heartbeats as changes of the previous one.
-    GossipDeltas = 36,
-    /// Replies that travel with their write's record, and delayed acknowledgements.
-    EarlyReplies = 37,
-    /// [Sessions and receipts](kvorum_linear::receipts) in `linear` groups, and pinned arguments.
-    Receipts = 38,
-    /// JSON documents.
-    Documents = 39,
-    /// The cluster [takes them](crate::document_gate). Depends on the node's state.
+    /// The cluster [takes JSON documents](crate::document_gate). Depends on the node's state.
     DocumentsAllowed = 40,
-    /// [Notices of served pops](crate::request::served_pops).
-    ServedPops = 41,
     /// Votes in [polls](kvorum_anti_entropy::holder_poll).
     Polls = 42,
     /// [Time from a majority](kvorum_membership::majority_time): a skewed clock does not make it yield.
@@ -88,61 +28,36 @@ pub(crate) enum Capability {
 pub(crate) struct Capabilities(pub(crate) u64);
 
 impl Capabilities {
+    /// The bits that release 0.3.0 always announces, and tests in its peers.
+    const REQUIRED: Capabilities = Capabilities(0x2fe_0abf_f7f7);
+
+    /// All that release 0.3.0 implements.
+    const PREVIOUS: Capabilities =
+        Self::REQUIRED.with(&[Capability::LayoutTogether, Capability::DocumentsAllowed]);
+
     /// All that this release implements.
-    pub(crate) const SUPPORTED: Capabilities = Capabilities::of(&[
-        Capability::GcWatermarks,
-        Capability::Txns,
-        Capability::MultiKey,
-        Capability::Databases,
-        Capability::LayoutTogether,
-        Capability::LargeRecords,
-        Capability::FlushMarkers,
-        Capability::PubSub,
-        Capability::Handover,
-        Capability::Linear,
-        Capability::LinearDiskFull,
-        Capability::DiskStalls,
-        Capability::LinearFileBatches,
-        Capability::PartialValues,
-        Capability::Users,
-        Capability::UserDeltas,
-        Capability::ScriptDenials,
-        Capability::Reports,
-        Capability::AuthorWatermarks,
-        Capability::Lineage,
-        Capability::Backups,
-        Capability::Regions,
-        Capability::RegionHandover,
-        Capability::Shards,
-        Capability::PeerEviction,
+    const CURRENT: Capabilities = Self::PREVIOUS.with(&[
+        Capability::Polls,
+        Capability::MajorityTime,
         Capability::ExpiryProofs,
         Capability::MemberSettings,
-        Capability::ReadReports,
-        Capability::BusyReports,
-        Capability::MajorityTime,
-        Capability::GossipDeltas,
-        Capability::EarlyReplies,
-        Capability::Receipts,
-        Capability::Documents,
-        Capability::DocumentsAllowed,
-        Capability::ServedPops,
         Capability::Histories,
-        Capability::Polls,
     ]);
 
-    /// What is assumed of a peer until its first handshake.
-    pub(crate) const ASSUMED: Capabilities =
-        Capabilities::of(&[Capability::Databases, Capability::MultiKey]);
-
-    /// The same for a node that starts, and may remember that all members kept receipts.
-    pub(crate) fn assumed_at_start(had_receipts: bool) -> Capabilities {
-        Capabilities(Self::ASSUMED.0 | u64::from(had_receipts) << Capability::Receipts as u8)
+    /// Those of this node.
+    pub(crate) fn supported() -> Capabilities {
+        if host::simulates_previous_release() { Self::PREVIOUS } else { Self::CURRENT }
     }
 
-    const fn of(list: &[Capability]) -> Capabilities {
+    /// Whether they are of a release before the previous one.
+    pub(crate) const fn is_outdated(self) -> bool {
+        self.0 & Self::REQUIRED.0 != Self::REQUIRED.0
+    }
+
+    const fn with(self, list: &[Capability]) -> Capabilities {
         match list {
-            [] => Capabilities(0),
-            [first, rest @ ..] => Capabilities(1 << *first as u8 | Capabilities::of(rest).0),
+            [] => self,
+            [first, rest @ ..] => Capabilities(self.with(rest).0 | 1 << *first as u8),
         }
     }
 
@@ -152,5 +67,24 @@ impl Capabilities {
 
     pub(crate) const fn without(self, capability: Capability) -> Capabilities {
         Capabilities(self.0 & !(1 << capability as u8))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(bits: impl Iterator<Item = u8>) -> Capabilities {
+        Capabilities(bits.map(|bit| 1 << bit).sum())
+    }
+
+    #[test]
+    fn only_releases_before_the_previous_one_are_outdated() {
+        let of_0_2_0 = || (0..=20).filter(|&bit| bit != 11);
+        let of_0_3_0 = of(of_0_2_0().chain([21, 23, 25, 27]).chain(33..=41));
+        assert_eq!(of_0_3_0, Capabilities::PREVIOUS);
+        let least =
+            of_0_3_0.without(Capability::LayoutTogether).without(Capability::DocumentsAllowed);
+        assert!(!least.is_outdated() && of(of_0_2_0()).is_outdated());
     }
 }

@@ -46,6 +46,8 @@ pub(crate) enum PeerMismatch {
     Keyspaces,
     /// See [`super::history_check`].
     History,
+    /// It runs a release before the previous one.
+    Release,
 }
 
 impl PeerMismatch {
@@ -55,6 +57,7 @@ impl PeerMismatch {
             PeerMismatch::Settings => "was started with other settings than",
             PeerMismatch::Keyspaces => "has keyspaces that are unrelated to those of",
             PeerMismatch::History => "has a data directory that shares no history with",
+            PeerMismatch::Release => "runs a release that is too new for",
         }
     }
 }
@@ -207,31 +210,35 @@ impl Cluster {
         let (me, node) = (self.id, self.routes.node(peer));
         let fingerprint = self.config_fingerprint();
         let config = &self.config_check.peers[usize::from(peer)];
+        let refuse = |mismatch, why| {
+            *config.lock() = PeerConfig::Differs(mismatch);
+            self.config_check.any_differs.store(true, Ordering::Release);
+            // No status will come from this peer, so startup must not wait for it.
+            self.mark_contacted(peer);
+            Err(LinkRejection::ConfigMismatch(why))
+        };
+        let (Some(theirs), false) = (&handshake.fingerprint, handshake.capabilities.is_outdated())
+        else {
+            let why = format!(
+                "{node} runs a release before 0.3.0, which cannot link with {me}; upgrade one \
+                 release at a time, or all nodes at once"
+            );
+            return refuse(PeerMismatch::Release, why);
+        };
         let topology = self.topology();
         let placement_differs = handshake.placement_hash != topology.placement_hash();
-        let difference = match &handshake.fingerprint {
+        let difference = if handshake.epoch != topology.epoch() {
             // One side has not applied a topology change yet. It will receive it over this link.
-            Some(theirs) if ![Epoch(0), topology.epoch()].contains(&handshake.epoch) => {
-                fingerprint.vnode_count_mismatch(me, theirs, node)
-            }
-            _ if placement_differs => Some(self.describe_placement_mismatch(
-                &fingerprint,
-                handshake.fingerprint.as_ref(),
-                node,
-            )),
-            Some(theirs) => fingerprint.contract_mismatch(me, theirs, node),
-            None => None,
+            fingerprint.vnode_count_mismatch(me, theirs, node)
+        } else if placement_differs {
+            Some(self.describe_placement_mismatch(&fingerprint, theirs, node))
+        } else {
+            fingerprint.contract_mismatch(me, theirs, node)
         };
-        let seeds = match &handshake.fingerprint {
-            Some(theirs) if !theirs.has_seed(self.seed) => {
-                let has_met = node_state.has_known_peers();
-                Some((
-                    choose_seed_owner((me, has_met), (node, !handshake.incarnations.is_empty())),
-                    theirs,
-                ))
-            }
-            _ => None,
-        };
+        let seeds = (!theirs.has_seed(self.seed)).then(|| {
+            let has_met = node_state.has_known_peers();
+            choose_seed_owner((me, has_met), (node, !handshake.incarnations.is_empty()))
+        });
         let other_fork = handshake.lineage.filter(|it| !it.shares_fork_with(&node_state.lineage()));
         let conflict = other_fork.and_then(|_| {
             keyspaces().conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
@@ -244,7 +251,7 @@ impl Cluster {
             None => (PeerMismatch::Settings, None),
         };
         let difference = conflict.or(difference).or_else(|| match seeds {
-            Some((SeedOwner::Neither, _)) => Some(format!(
+            Some(SeedOwner::Neither) => Some(format!(
                 "the data of {} and of {} were begun with different secrets; one of them must \
                  restart with an empty data directory",
                 me.min(node),
@@ -253,14 +260,10 @@ impl Cluster {
             _ => None,
         });
         if let Some(difference_text) = difference {
-            *config.lock() = PeerConfig::Differs(mismatch);
-            self.config_check.any_differs.store(true, Ordering::Release);
-            // No status will come from this peer, so startup must not wait for it.
-            self.mark_contacted(peer);
-            return Err(LinkRejection::ConfigMismatch(difference_text));
+            return refuse(mismatch, difference_text);
         }
         match seeds {
-            Some((SeedOwner::Theirs, theirs)) => {
+            Some(SeedOwner::Theirs) => {
                 return Err(self.adopt_seed(node_state, theirs, node));
             }
             Some(_) => {
@@ -270,11 +273,6 @@ impl Cluster {
             }
             None => {}
         }
-        if handshake.fingerprint.is_none() {
-            let contract = self.topology().contract();
-            info!(peer = %node, "peer runs an earlier release that does not report its R and W; they must be \
-                 {contract}");
-        }
         self.config_check.has_matched_peer.store(true, Ordering::Release);
         *config.lock() = PeerConfig::Agrees(handshake.fingerprint.clone());
         Ok(())
@@ -283,12 +281,10 @@ impl Cluster {
     fn describe_placement_mismatch(
         &self,
         fingerprint: &ConfigFingerprint,
-        theirs: Option<&ConfigFingerprint>,
+        theirs: &ConfigFingerprint,
         node: NodeId,
     ) -> String {
-        let difference_text =
-            theirs.and_then(|theirs| fingerprint.placement_mismatch(self.id, theirs, node));
-        difference_text.unwrap_or_else(|| {
+        fingerprint.placement_mismatch(self.id, theirs, node).unwrap_or_else(|| {
             let (one, other) = (self.id.min(node), self.id.max(node));
             format!(
                 "{one} and {other} were started with other members, zones, weights, vnodes or N"

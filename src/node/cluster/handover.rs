@@ -153,8 +153,6 @@ pub(crate) struct HandoverState {
     last_gossip_tick: AtomicU64,
     /// The current shutdown phase.
     shutdown_phase: AtomicU8,
-    /// Peers that step back on request.
-    supports_handover: [AtomicBool; MEMBERS_MAX],
     /// Peers that are waiting for this node to step back.
     awaits_step_back: [AtomicBool; MEMBERS_MAX],
     /// Peers that have not acknowledged all of their hints.
@@ -172,7 +170,6 @@ impl HandoverState {
             may_be_replaced: AtomicBool::new(false),
             last_gossip_tick: AtomicU64::new(u64::MAX),
             shutdown_phase: AtomicU8::new(RUNNING),
-            supports_handover: none(),
             awaits_step_back: none(),
             is_owed_hints: none(),
             sent_repair_status: Mutex::new([RepairStatus::default(); MEMBERS_MAX]),
@@ -181,7 +178,6 @@ impl HandoverState {
 
     /// Clears the state of a `peer` that is no longer a member.
     pub(super) fn forget(&self, peer: MemberIndex) {
-        self.supports_handover[usize::from(peer)].store(false, Ordering::Release);
         self.awaits_step_back[usize::from(peer)].store(false, Ordering::Release);
     }
 }
@@ -218,20 +214,13 @@ impl Cluster {
         self.handover.shutdown_phase.store(STOPPED, Ordering::Release);
     }
 
-    /// Records whether `peer` steps back on request.
-    pub(crate) fn set_supports_handover(&self, peer: MemberIndex, is_supported: bool) {
-        self.handover.supports_handover[usize::from(peer)].store(is_supported, Ordering::Release);
-    }
-
     /// Starts a handover when this node becomes quorum-eligible, or cancels it when it stops being
     /// so.
     pub(super) fn begin_handover(&self, is_eligible: bool) {
         let includes_remote =
             is_eligible && self.topology().spans_regions() && self.may_displace_a_region();
         let may_coordinate = |peer: &MemberIndex| {
-            let steps_back = &self.handover.supports_handover[usize::from(*peer)];
-            steps_back.load(Ordering::Acquire)
-                && (includes_remote || !self.routes.is_remote(*peer))
+            (includes_remote || !self.routes.is_remote(*peer))
                 && self.routes.reachability(*peer).is_quorum_eligible()
         };
         let mut own = self.handover.own.lock();
@@ -251,10 +240,8 @@ impl Cluster {
     pub(super) fn followers_of(&self, lost: MemberIndex) -> impl Iterator<Item = MemberIndex> + '_ {
         let includes_remote = self.topology().spans_regions() && self.has_remote_quorums();
         let may_follow = move |peer: &MemberIndex| {
-            let supports_handover = &self.handover.supports_handover[usize::from(*peer)];
             *peer != lost
                 && (includes_remote || !self.routes.is_remote(*peer))
-                && supports_handover.load(Ordering::Acquire)
                 && self.has_link(*peer)
         };
         self.peers().filter(may_follow)

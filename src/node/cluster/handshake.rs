@@ -41,7 +41,7 @@ pub(crate) struct HandshakeInfo {
     pub(crate) incarnations: IncarnationTable,
     /// The settings that must match on every node; `None` from the first release.
     pub(crate) fingerprint: Option<ConfigFingerprint>,
-    /// The optional features that it supports.
+    /// The optional features that it supports. A reader keeps those that it supports too.
     pub(crate) capabilities: Capabilities,
     /// Whether it has declared the receiver dead and is itself quorum-eligible.
     pub(crate) has_replaced_peer: bool,
@@ -154,6 +154,7 @@ impl HandshakeInfo {
             handshake.lineage = Some(Lineage::decode(&mut at)?);
             handshake.keyspaces = KeyspaceSummary::decode(&mut at)?;
         }
+        handshake.capabilities.0 &= Capabilities::supported().0;
         if handshake.capabilities.has(Capability::Histories) {
             handshake.history = Some(HistoryClaim::decode(&mut at)?);
         }
@@ -217,7 +218,6 @@ mod tests {
 
     #[test]
     fn capabilities_keep_their_released_bits_and_later_ones_are_appended() {
-        use Capability::*;
         let with = |bits| HandshakeInfo {
             fingerprint: Some(fingerprint()),
             capabilities: Capabilities(bits),
@@ -226,29 +226,16 @@ mod tests {
         let none = with(0).encode();
         // Followed by `has_replaced_peer`, two epochs and an empty address.
         let position = none.len() - (1 + 8 + 8 + 3) - 1;
-        let released = [
-            GcWatermarks,
-            Txns,
-            Databases,
-            LayoutTogether,
-            LargeRecords,
-            FlushMarkers,
-            PubSub,
-            Handover,
-        ];
-        for (bit, capability) in released.into_iter().enumerate() {
+        for bit in 0..8 {
             let mut bytes = none.clone();
             bytes[position] = 1 << bit;
             assert_eq!(with(1 << bit).encode(), bytes);
-            let decoded = HandshakeInfo::decode(&bytes).unwrap().capabilities;
-            assert!(released.iter().all(|&other| decoded.has(other) == (other == capability)));
-            assert!(Capabilities::SUPPORTED.has(capability));
-            assert_eq!(decoded.without(capability), Capabilities::default());
+            assert_eq!(HandshakeInfo::decode(&bytes), Ok(with(1 << bit)));
         }
-        for later in [1 << 8, 1 << 63] {
+        for (later, known) in [(1 << 8, 1 << 8), (1 << 63, 0)] {
             let bytes = with(later).encode();
             assert!(bytes.starts_with(&none));
-            assert_eq!(HandshakeInfo::decode(&bytes), Ok(with(later)));
+            assert_eq!(HandshakeInfo::decode(&bytes), Ok(with(known)));
         }
     }
 

@@ -117,10 +117,6 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         found
     }
 
-    fn has_outdated_peer(&self) -> bool {
-        self.views.has_outdated_peer()
-    }
-
     fn has_all_members(&self) -> bool {
         self.views.has_all_members()
     }

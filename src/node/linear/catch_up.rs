@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::cluster::capabilities::Capability;
 use kvorum_base::id::NodeId;
 use kvorum_linear::lane::{LanePosition, StoredEntries};
 use kvorum_raft::log::{LogId, LogIndex, Term};
@@ -87,7 +86,7 @@ type PieceRead = (u32, Arc<dyn DiskFile>, u64, u64);
 impl CopySource {
     /// The pieces of the chunk that starts `at`, and its end. `None` if its first file is gone, or
     /// past the last.
-    fn plan_chunk(&self, at: CopyOffset, can_batch: bool) -> Option<(Vec<PieceRead>, CopyOffset)> {
+    fn plan_chunk(&self, at: CopyOffset) -> Option<(Vec<PieceRead>, CopyOffset)> {
         let ((segment, file, file_len), later) =
             self.parts.get(at.file as usize..)?.split_first()?;
         let mut size = file_len.saturating_sub(at.offset);
@@ -95,7 +94,7 @@ impl CopySource {
         if size > CHUNK_SIZE as u64 {
             return Some((reads, CopyOffset { offset: at.offset + CHUNK_SIZE as u64, ..at }));
         }
-        reads.extend(later.iter().filter(|_| can_batch).map_while(|(segment, file, file_len)| {
+        reads.extend(later.iter().map_while(|(segment, file, file_len)| {
             size += file_len;
             (size <= CHUNK_SIZE as u64).then_some((*segment, file.upgrade()?, *file_len, 0))
         }));
@@ -174,10 +173,9 @@ impl LaneCopies {
         let source = self.sources.get_mut(&to)?;
         let (segment, ..) = *source.parts.get(at.file as usize)?;
         while source.in_flight.pop_front().is_some_and(|end| end != at) {}
-        let can_batch = self.links.supports(to, Capability::LinearFileBatches);
         while source.in_flight.len() < CHUNKS_IN_FLIGHT {
             let at = source.in_flight.back().copied().unwrap_or(at);
-            let Some((reads, end)) = source.plan_chunk(at, can_batch) else { break };
+            let Some((reads, end)) = source.plan_chunk(at) else { break };
             let (links, group, files) = (self.links.clone(), self.group, source.parts.len() as u64);
             let send = move || match reads.into_iter().map(read_piece).collect() {
                 Ok(pieces) => {
@@ -339,13 +337,8 @@ mod tests {
         let parts = (0..).zip(sizes).map(|(segment, size)| (segment, Arc::downgrade(&file), size));
         let (last, in_flight) = Default::default();
         let source = CopySource { last, parts: parts.collect(), in_flight, task: None };
-        let pieces_per_chunk = |can_batch| {
-            let first = source.plan_chunk(CopyOffset { last, file: 0, offset: 0 }, can_batch);
-            let chunks =
-                std::iter::successors(first, |(_, end)| source.plan_chunk(*end, can_batch));
-            chunks.map(|(reads, _)| reads.len()).collect::<Vec<_>>()
-        };
-        assert_eq!(pieces_per_chunk(true), [4, 1, 1, 1, 1]);
-        assert_eq!(pieces_per_chunk(false), [1; 8]);
+        let first = source.plan_chunk(CopyOffset { last, file: 0, offset: 0 });
+        let chunks = std::iter::successors(first, |(_, end)| source.plan_chunk(*end));
+        assert_eq!(Vec::from_iter(chunks.map(|(reads, _)| reads.len())), [4, 1, 1, 1, 1]);
     }
 }

@@ -16,7 +16,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::Batch;
 use crate::common::clock;
 use crate::common::held_output::HeldOutput;
@@ -25,7 +24,7 @@ use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_linear::held::Ticket;
 use kvorum_linear::lane::{Keep, StoredEntries};
-use kvorum_linear::message::{GroupRpc, Message};
+use kvorum_linear::message::Message;
 use kvorum_linear::replica::leader_progress::LeaderProgress;
 use kvorum_linear::replica::{
     Effect, Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState,
@@ -519,8 +518,6 @@ impl GroupDriver {
         match effect {
             Effect::Persist(state) => self.persist(state).await,
             _ if self.handle.is_stopped.load(Ordering::Acquire) => {}
-            Effect::Send(to, Message { body: GroupRpc::DiskFull, .. })
-                if !self.links.supports(to, Capability::LinearDiskFull) => {}
             Effect::Send(to, message) => {
                 let group = self.handle.loader.group.spec.id;
                 let urgency = match self.replica.can_coalesce(to, &message) {

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use crate::cluster::Cluster;
-use crate::cluster::capabilities::Capability;
 use crate::common::held_output::GroupClock;
 use crate::replication::Replication;
 use kvorum_base::id::NodeId;
@@ -178,11 +177,6 @@ impl GroupLinks {
     pub(super) fn keep_forwards_alive(&self) {
         let until = MonotonicMs(self.cluster.monotonic_now().0 + KEEP_FORWARDS_MS);
         self.cluster.peers().for_each(|peer| self.replication.keep_alive_until(peer, until));
-    }
-
-    pub(super) fn supports(&self, peer: NodeId, capability: Capability) -> bool {
-        let peer = self.cluster.routes.index(peer);
-        peer.is_some_and(|peer| self.replication.supports(peer, capability))
     }
 
     fn is_linked(&self, peer: NodeId) -> bool {

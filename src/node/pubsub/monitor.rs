@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::command_trace::{SlowCommand, monitor_line};
 use crate::common::reply_queue::ReplyQueue;
@@ -159,15 +158,13 @@ impl PubSub {
     }
 
     /// Reports a script's denial to the peer that has forwarded it as request `id`. Returns `false`
-    /// if that peer is not linked, or would not record it.
+    /// if that peer is not linked.
     pub(crate) fn report_script_denial(
         &self,
         (peer, id): (MemberIndex, u64),
         denial: &[u8],
     ) -> bool {
-        if self.replication.outbox(peer).is_none()
-            || !self.replication.supports(peer, Capability::ScriptDenials)
-        {
+        if self.replication.outbox(peer).is_none() {
             return false;
         }
         let (text, mut frames) = (&id.to_le_bytes()[..], BytesMut::new());

@@ -162,11 +162,8 @@ impl PubSub {
         }
     }
 
-    /// Sends the full state over a new link to `peer`, unless it is too old to support pub/sub.
-    pub(crate) fn link_up(&self, peer: MemberIndex, supports_pubsub: bool) {
-        if !supports_pubsub {
-            return;
-        }
+    /// Sends the full state over a new link to `peer`.
+    pub(crate) fn link_up(&self, peer: MemberIndex) {
         let mut unsent = self.unsent.lock();
         let mut frames = BytesMut::new();
         for (kind, name, count) in self.subscriptions.read().local_counts() {

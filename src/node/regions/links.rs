@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::cluster::Cluster;
-use crate::cluster::capabilities::Capability;
 use crate::replication::Replication;
 use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_base::time::MonotonicMs;
@@ -94,24 +93,14 @@ impl RegionLinks {
 
     /// Whether `peer` takes part in the protocol, and is not down.
     pub(super) fn is_awaited(&self, peer: NodeId) -> bool {
-        let is_awaited = |peer| {
-            (self.is_present(peer) || self.may_be_connecting(peer)) && !self.is_outdated(peer)
-        };
+        let is_awaited = |peer| self.is_present(peer) || self.may_be_connecting(peer);
         self.ids.contains_key(&peer) || self.cluster.routes.index(peer).is_some_and(is_awaited)
-    }
-
-    /// Whether `peer` is not down, and its release knows regions but not these messages.
-    pub(super) fn is_outdated(&self, peer: MemberIndex) -> bool {
-        self.is_present(peer)
-            && self.replication.supports(peer, Capability::Regions)
-            && !self.replication.supports(peer, Capability::RegionHandover)
     }
 
     /// Sends a message. If that fails the link is closed, so that both ends start again.
     pub(super) fn send(&self, peer: NodeId, message: &RegionMessage) {
         if let Some(peer) = self.cluster.routes.index(peer)
             && let Some(link) = self.replication.outbox(peer)
-            && self.replication.supports(peer, Capability::RegionHandover)
             && link.send(&Message::Region { body: &message.encode() }).is_err()
         {
             self.replication.close_link(peer);

@@ -180,8 +180,7 @@ impl RegionService {
             is_lagging: state.was_lagging,
             now: cluster.monotonic_now(),
         };
-        let is_supported = !cluster.peers().any(|peer| state.links.is_outdated(peer));
-        let report = state.handover.update(&view, &situations(cluster, is_supported));
+        let report = state.handover.update(&view, &situations(cluster));
         state.has_new_routes |= routes.set_region_routes(state.handover.routes());
         if state.own_report.as_ref() != Some(&report) {
             log_change(&state.own_report.replace(report.clone()).unwrap_or_default(), &report);
@@ -301,7 +300,6 @@ impl RegionService {
         let (peer, pubsub) = (self.cluster.routes.node(from), &self.executor.pubsub);
         let mut state = self.state.lock();
         let must_hold = (state.has_shared_vnodes || state.held.has_any_of(peer))
-            && !state.links.is_outdated(from)
             && pubsub.may_announce_write(message);
         if must_hold {
             if !state.held.push(peer, message) {

@@ -8,8 +8,8 @@ use kvorum_coordinator::reachability::Reachability;
 use kvorum_coordinator::region_handover::{RegionAccess, VnodeSituation};
 use kvorum_coordinator::replica_set::Coordination;
 
-/// The situation of each vnode. `is_supported`: all reachable peers know region handover.
-pub(super) fn situations(cluster: &Cluster, is_supported: bool) -> Vec<VnodeSituation> {
+/// The situation of each vnode.
+pub(super) fn situations(cluster: &Cluster) -> Vec<VnodeSituation> {
     let (routes, me, topology) = (&cluster.routes, cluster.routes.me(), cluster.topology());
     let is_removed = topology.regions().require(topology.region_of(cluster.id())).is_err();
     let is_local = |peer: &MemberIndex| !routes.is_remote(*peer);
@@ -23,10 +23,7 @@ pub(super) fn situations(cluster: &Cluster, is_supported: bool) -> Vec<VnodeSitu
         }
         let access = match routes.coordination(vnode) {
             Coordination::Everywhere => RegionAccess::Shared,
-            _ if is_supported
-                && regions.len() > 1
-                && !topology.is_linear(topology.ring_at(vnode)) =>
-            {
+            _ if regions.len() > 1 && !topology.is_linear(topology.ring_at(vnode)) => {
                 RegionAccess::Exclusive
             }
             _ => RegionAccess::Unmanaged {

@@ -7,17 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::cluster::capabilities::Capability;
 use crate::common::clock;
 use kvorum_anti_entropy::author_progress::ProgressReport;
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{Actor, MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::{Hlc, UnixMs};
-use kvorum_causality::watermark::Watermark;
 use kvorum_peer::message::Message;
-use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::error;
 use kvorum_runtime::time::sleep;
-use kvorum_runtime::{error, warn};
 
 use super::gc_watermark::GcService;
 
@@ -34,7 +31,7 @@ const STALL_MS: u64 = 6_500;
 impl GcService {
     pub(super) async fn progress_report_loop(&self) {
         let grace_periods = &self.executor.grace_periods;
-        let (mut pending, mut is_support_recorded, mut reports) = (None, false, 0u64);
+        let (mut pending, mut reports) = (None, 0u64);
         let mut is_for_all = true;
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -45,7 +42,6 @@ impl GcService {
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
-            is_support_recorded = is_support_recorded || self.record_author_watermark_support();
             self.confirm_progress();
             if self.cluster.unsettled.read(PendingSync::is_progress_blocked)
                 && self.has_tombstones()
@@ -92,7 +88,6 @@ impl GcService {
         for (node, report) in progress.on_own_progress(actor, own) {
             if let Some(peer) = self.cluster.routes.index(node)
                 && let Some(link) = self.replication.outbox(peer)
-                && self.replication.supports(peer, Capability::AuthorWatermarks)
             {
                 let mut body = Vec::new();
                 report.encode(&mut body);
@@ -133,40 +128,9 @@ impl GcService {
         });
     }
 
-    /// Whether every member understands author watermarks. One of an earlier release would keep the
-    /// keys that were deleted without it.
-    pub(super) fn all_support_author_watermarks(&self) -> bool {
-        let supports = |peer, capability| self.replication.supports(peer, capability);
-        let is_in_doubt = |peer: &MemberIndex| !supports(*peer, Capability::AuthorWatermarks);
-        self.cluster.peers().filter(is_in_doubt).all(|peer| {
-            let (state, node) = (&self.engine.node_state, self.cluster.routes.node(peer));
-            let is_in_use = |vnode| self.engine.store.watermark(vnode).has_authors();
-            // A member that no node has met has no keys.
-            !supports(peer, Capability::GcWatermarks)
-                && (state.uses_author_watermarks()
-                    || state.peer_incarnations().get(node).is_none()
-                    || self.cluster.replica_vnodes().any(is_in_use))
-        })
-    }
-
-    /// Persists that all members support author watermarks, for a restart while one is away.
-    /// Returns whether there is nothing left to try.
-    fn record_author_watermark_support(&self) -> bool {
-        let (state, support) = (&self.engine.node_state, Capability::AuthorWatermarks);
-        let is_supported = self.replication.member_without(support).is_none();
-        if is_supported
-            && !state.uses_author_watermarks()
-            && let Err(error) = block_in_place(|| state.record_author_watermarks())
-        {
-            warn!(%error, "cannot persist that all members are upgraded; retrying at the next start");
-        }
-        is_supported
-    }
-
     /// Whether this node can purge the tombstones of its own writes while a member is away.
     pub(crate) fn can_purge_without_all_members(&self) -> bool {
         self.cluster.unsettled.read(PendingSync::can_raise_own_watermark)
-            && self.all_support_author_watermarks()
     }
 
     /// Whether tombstones of `vnode` wait for a common watermark that does not rise.
@@ -179,15 +143,5 @@ impl GcService {
             || since.0 > now.0 + STALL_MS
             || watermark.has_authors() && is_old(watermark.common().ms())
             || self.cluster.peers().any(|peer| self.replication.is_dead_and_unlinked(peer))
-    }
-
-    /// The watermark of `vnode`, as far as `peer` understands it. It is valid for the keys that are
-    /// read under the same lock of the vnode.
-    pub(crate) fn watermark_for(&self, peer: MemberIndex, vnode: VnodeId) -> Watermark {
-        let watermark = self.engine.store.watermark(vnode);
-        match self.replication.supports(peer, Capability::AuthorWatermarks) {
-            true => watermark,
-            false => watermark.common().into(),
-        }
     }
 }

@@ -53,7 +53,7 @@ impl IncomingCheck<'_> {
             keys.read_summary(key)
         });
         let has_purged =
-            seen.digest != digest && repair.gc.watermark_for(peer, vnode).has_authors();
+            seen.digest != digest && repair.engine.store.watermark(vnode).has_authors();
         let all = flags & CHECK_FULL_RECORD != 0;
         let must_hold =
             || flags & CHECK_BEHIND_STREAMS != 0 && repair.replication.may_lack_txns(peer, engine);
@@ -77,13 +77,13 @@ impl IncomingCheck<'_> {
     }
 
     fn read_entry(self, repair: &RepairService, batch: &mut Batch) -> io::Result<EntryReply> {
-        let (IncomingCheck { peer, id, vnode, key, .. }, mut record) = (self, BytesMut::new());
+        let (IncomingCheck { id, vnode, key, .. }, mut record) = (self, BytesMut::new());
         // An older watermark may not cover a purged tombstone, and a newer one may cover a write
         // that the entry lacks.
         let (is_stored, watermark) = loop {
-            let watermark = repair.gc.watermark_for(peer, vnode);
+            let watermark = repair.engine.store.watermark(vnode);
             let is_stored = repair.engine.encode_record(batch, vnode, key, &mut record)?;
-            let after = repair.gc.watermark_for(peer, vnode);
+            let after = repair.engine.store.watermark(vnode);
             if !after.has_authors() || after == watermark {
                 break (is_stored, after);
             }

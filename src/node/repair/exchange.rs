@@ -485,7 +485,7 @@ impl ExchangeService {
         match responder_input(message) {
             ResponderInput::Tree(scope) => {
                 self.lead_with_flush_markers(session, vnode).await;
-                let before = self.gc.watermark_for(session.peer, vnode);
+                let before = self.engine.store.watermark(vnode);
                 // Read again: it is reset before the keys of a reassigned vnode are dropped.
                 let watermark = || before.intersection(&self.engine.store.watermark(vnode));
                 if !scope.compares_states() {
@@ -664,7 +664,7 @@ impl ExchangeService {
                 }
                 Effect::Send(message) => self.send_exchange_message(session, vnode, &message),
                 Effect::ListKeys { scope: ExchangeScope::DryRun, span } => {
-                    let list = self.list_keys(session.peer, vnode, ExchangeScope::DryRun, span);
+                    let list = self.list_keys(vnode, ExchangeScope::DryRun, span);
                     let mut more = Vec::new();
                     if let Some(active) = session.active(own_number) {
                         active.exchange.on_keys(list, &mut more);
@@ -739,15 +739,9 @@ impl ExchangeService {
         self.locks.lock().on_progress(vnode, self.cluster.routes.node(peer), now);
     }
 
-    pub(super) fn list_keys(
-        &self,
-        peer: MemberIndex,
-        vnode: VnodeId,
-        scope: ExchangeScope,
-        span: KeySpan,
-    ) -> KeyList {
+    pub(super) fn list_keys(&self, vnode: VnodeId, scope: ExchangeScope, span: KeySpan) -> KeyList {
         let read = |keys: &VnodeRead<'_>| {
-            keys.list(scope, span, KEYS_MAX).with_watermark(self.gc.watermark_for(peer, vnode))
+            keys.list(scope, span, KEYS_MAX).with_watermark(self.engine.store.watermark(vnode))
         };
         self.charge_cpu(vnode, 1, || self.engine.store.read(vnode, clock::now(), read))
     }

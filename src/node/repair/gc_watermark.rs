@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::Cluster;
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::Batch;
 use crate::common::clock;
 use crate::common::grace_period::GraceToken;
@@ -228,12 +227,11 @@ impl GcService {
             if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
-            let (mut next_at, uses_authors) =
-                (Instant::now(), self.all_support_author_watermarks());
+            let mut next_at = Instant::now();
             let mut yielded_at = next_at;
             for vnode in self.cluster.vnodes() {
                 next_at += PURGE_SPREAD / u32::from(self.cluster.routes.vnodes());
-                if !self.raise_watermark(vnode, uses_authors) {
+                if !self.raise_watermark(vnode) {
                     continue;
                 }
                 self.executor.begin(&mut batch);
@@ -328,9 +326,6 @@ impl GcService {
     }
 
     fn send_gc_watermarks(&self, peer: MemberIndex) {
-        if !self.replication.supports(peer, Capability::GcWatermarks) {
-            return;
-        }
         let mut body = Vec::new();
         let node = self.cluster.routes.node(peer);
         self.watermarks.lock().message_for(node).encode(&mut body);
@@ -368,7 +363,7 @@ impl GcService {
     }
 
     /// Raises the watermark of `vnode` if that is due. Returns whether the caller must purge.
-    fn raise_watermark(&self, vnode: VnodeId, uses_authors: bool) -> bool {
+    fn raise_watermark(&self, vnode: VnodeId) -> bool {
         let (_rising, store, now) = (self.lock_watermarks(), &self.engine.store, clock::now());
         // The readers of links would wait with it, and with them SCRIPT KILL.
         if store.is_script_running() && store.is_write_locked(vnode) {
@@ -384,7 +379,7 @@ impl GcService {
             return false;
         }
         let mut next = current.union(&common.into());
-        if is_stalled && uses_authors {
+        if is_stalled {
             next = next.union(&self.progress.lock().watermark(vnode));
         }
         let is_due = next != current || store.has_purge_due(vnode);

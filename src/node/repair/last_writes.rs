@@ -1,7 +1,6 @@
 //! Requests and finds the [last writes](kvorum_anti_entropy::pending_sync::last_writes) for a
 //! failover whose exchanges take long.
 
-use crate::cluster::capabilities::Capability;
 use crate::common::clock;
 use kvorum_anti_entropy::message::{ExchangeBody, Message};
 use kvorum_anti_entropy::pending_sync::last_writes::LastWritesRequest;
@@ -20,8 +19,7 @@ pub(crate) fn request_last_writes(repair: &RepairService) {
         return;
     }
     for peer in cluster.peers() {
-        let can_ask =
-            replication.supports(peer, Capability::MultiKey) && replication.can_exchange(peer);
+        let can_ask = replication.can_exchange(peer);
         let Some(link) = replication.outbox(peer).filter(|_| can_ask) else { continue };
         let (node, mut requests) = (cluster.routes.node(peer), Vec::new());
         repair.pending_sync.update_for(0..0, |pending, _| {

@@ -67,7 +67,7 @@ impl RepairService {
         }
         self.resend_on_link(peer, handshake.is_lossy);
         self.cluster.unsettled.writers.on_change();
-        self.replication.update_peer_formats(&self.engine);
+        self.replication.update_store_links(&self.engine);
         self.exchanges.start_exchanges_with(peer);
         self.check_caught_up(peer);
     }
@@ -77,7 +77,7 @@ impl RepairService {
         // First, because barriers wait for the peer only as long as it is linked.
         self.resend_after_loss(peer);
         self.replication.end_stream(peer);
-        self.replication.update_peer_formats(&self.engine);
+        self.replication.update_store_links(&self.engine);
         let now = self.cluster.monotonic_now();
         self.pending_sync
             .update(|pending, _| pending.on_link_lost(self.cluster.routes.node(peer), now));

@@ -325,10 +325,9 @@ impl ExchangeService {
         let (Ok(mut known), Ok(base)) = (decode_context(known), decode_context(base)) else {
             return Ok(false);
         };
-        let reads_parts = self.replication.reads_partial_values(session.peer);
         let record = self.engine.store.read(vnode, clock::now(), |keys| {
             let (key, entry) = keys.range_synced_entry(hash)?;
-            if reads_parts && entry.exceeds_in(kind, ranges, DELTA_SIZE_MAX) {
+            if entry.exceeds_in(kind, ranges, DELTA_SIZE_MAX) {
                 return None;
             }
             // The peer may have elements from before a delete that is purged here.

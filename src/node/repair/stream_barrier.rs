@@ -19,7 +19,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::cluster::Cluster;
-use crate::cluster::capabilities::Capability;
 use crate::replication::Replication;
 use crate::request::Executor;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
@@ -120,7 +119,6 @@ impl StreamBarriers {
         let id = last_id.fetch_add(1, Ordering::Relaxed);
         let ask = |&member: &MemberIndex| {
             let link = self.replication.outbox(member)?;
-            self.replication.supports(member, Capability::MultiKey).then_some(())?;
             replies.lock().insert((id, member), None);
             // It fails only if the link is closing.
             let _ = link.send(&Message::Barrier { id, target, is_link_new });

@@ -181,7 +181,7 @@ impl ExchangeService {
         match session.work_queue.pop_front() {
             Some(ExchangeWork::Transfer(transfer)) => self.read_some(session, transfer).await,
             Some(ExchangeWork::List { vnode, own_number, scope, span }) => {
-                let list = self.list_keys(session.peer, vnode, scope, span);
+                let list = self.list_keys(vnode, scope, span);
                 let mut effects = Vec::new();
                 if let Some(active) = session.active(own_number) {
                     active.exchange.on_keys(list, &mut effects);
@@ -205,7 +205,7 @@ impl ExchangeService {
     ) {
         let Some((scope, span)) = message.listed_span() else { return };
         let mut effects = Vec::new();
-        let ours = self.list_keys(session.peer, vnode, scope, span);
+        let ours = self.list_keys(vnode, scope, span);
         respond_to_keys(message, &ours, !self.engine.is_ignoring_changes(), &mut effects);
         self.apply_exchange_effects(session, vnode, None, effects);
     }
@@ -217,7 +217,7 @@ impl ExchangeService {
         let count = session.entry_cost.entries_within(allowance);
         let upto = transfer.hashes.len().min(transfer.read + count);
         let some = &transfer.hashes[transfer.read..upto];
-        let Some(entries) = self.read_entries(session.peer, vnode, some).await else {
+        let Some(entries) = self.read_entries(vnode, some).await else {
             // Without them the exchange would be incomplete.
             return session.link.close(DownReason::Aborted);
         };
@@ -304,7 +304,7 @@ impl ExchangeService {
         vnode: VnodeId,
         hashes: &[u64],
     ) -> bool {
-        let Some(entries) = self.read_entries(session.peer, vnode, hashes).await else {
+        let Some(entries) = self.read_entries(vnode, hashes).await else {
             return false;
         };
         self.pass_barrier(session, vnode).await;
@@ -318,7 +318,7 @@ impl ExchangeService {
         vnode: VnodeId,
         hashes: &[u64],
     ) -> bool {
-        match self.read_entries(session.peer, vnode, hashes).await {
+        match self.read_entries(vnode, hashes).await {
             Some(entries) => self.send_batch(session, vnode, entries).await,
             None => false,
         }
@@ -366,7 +366,7 @@ impl ExchangeService {
         if hashes.is_empty() {
             return true;
         }
-        let Some(markers) = self.read_entries(peer, vnode, &hashes).await else { return false };
+        let Some(markers) = self.read_entries(vnode, &hashes).await else { return false };
         barrier.await;
         markers.records.is_empty()
             || self.commit_before_sending([vnode]).await
@@ -374,12 +374,7 @@ impl ExchangeService {
     }
 
     /// Reads the entries with these key hashes; `None` if the disk has failed.
-    async fn read_entries(
-        &self,
-        peer: MemberIndex,
-        vnode: VnodeId,
-        hashes: &[u64],
-    ) -> Option<EntryBatch> {
+    async fn read_entries(&self, vnode: VnodeId, hashes: &[u64]) -> Option<EntryBatch> {
         let mut records = RecordBuffer::default();
         let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
             false => records.push(record),
@@ -389,16 +384,15 @@ impl ExchangeService {
                 "entry exceeds the maximum frame size; left out of the exchange"
             ),
         };
-        let (reads_parts, mut very_large) =
-            (self.replication.reads_partial_values(peer), Vec::new());
+        let mut very_large = Vec::new();
         let mut take = |key: &[u8], entry: &Entry| {
-            let is_taken = reads_parts && entry.needs_parts();
+            let is_taken = entry.needs_parts();
             very_large.extend(is_taken.then(|| (key.to_vec(), entry.clone())));
             is_taken
         };
         let (watermark, purged, cold) = self.charge_cpu(vnode, TRANSFER_COST, || {
             self.engine.store.read(vnode, clock::now(), |keys| {
-                let watermark = self.gc.watermark_for(peer, vnode);
+                let watermark = self.engine.store.watermark(vnode);
                 let is_purged = |hash: &u64| watermark.has_authors() && !keys.has_entry(*hash);
                 let purged: Vec<u64> = hashes.iter().copied().filter(is_purged).collect();
                 (watermark, purged, keys.records_of(hashes, &mut take, &mut gather))

@@ -27,7 +27,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::cluster::capabilities::Capability;
 use crate::common::clock;
 use crate::engine::last_txns::LastTxns;
 use crate::replication::pending_resend::ResendJob;
@@ -113,8 +112,7 @@ impl TxnResender {
             }
             let Some((job, link)) = pending.due().zip(replication.outbox(peer)) else { continue };
             let Some(mark) = link.with_stream(|stream| stream.hold_mark()) else { continue };
-            let is_needed = !job.is_waived && replication.supports(peer, Capability::MultiKey);
-            if is_needed && self.resend(job, &link).await.is_none() {
+            if !job.is_waived && self.resend(job, &link).await.is_none() {
                 link.close(DownReason::Aborted);
                 continue;
             }
@@ -263,7 +261,7 @@ impl TxnResender {
             self.flushed_vnodes.insert(vnode);
             return false;
         }
-        let watermark = repair.gc.watermark_for(self.peer, vnode);
+        let watermark = repair.engine.store.watermark(vnode);
         let is_included = has_entry()
             || watermark.has_authors() && !is_covered(record, &watermark.common().into());
         self.vnodes_to_compare.extend(is_included.then_some(vnode));

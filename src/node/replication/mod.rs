@@ -27,7 +27,6 @@ use kvorum_peer::stream_receiver::StreamReceiver;
 use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_runtime::lock::{Mutex, RwLock};
 use kvorum_runtime::time::Instant;
-use kvorum_storage::store::dependent_write::PeerFormats;
 
 use super::cluster::Cluster;
 use super::cluster::capabilities::{Capabilities, Capability};
@@ -52,7 +51,7 @@ struct PeerReplication {
     linked_at: Mutex<Option<Instant>>,
     resend: PendingResend,
     announced: Mutex<AnnouncedState>,
-    /// The [`Capabilities`] of the peer's last handshake.
+    /// The [`Capabilities`] of the peer's last handshake; 0 before the first.
     capabilities: AtomicU64,
     /// Rate limiter for background traffic to the peer.
     rate_limiter: Arc<PeerRateLimiter>,
@@ -72,7 +71,7 @@ struct PeerReplication {
 }
 
 impl PeerReplication {
-    fn new(bounds: BacklogLimits, assumed: Capabilities) -> PeerReplication {
+    fn new(bounds: BacklogLimits) -> PeerReplication {
         PeerReplication {
             outbox: RwLock::default(),
             stream: PeerStream::new(bounds),
@@ -81,7 +80,7 @@ impl PeerReplication {
             linked_at: Mutex::default(),
             resend: PendingResend::default(),
             announced: Mutex::default(),
-            capabilities: AtomicU64::new(assumed.0),
+            capabilities: AtomicU64::new(0),
             rate_limiter: Arc::default(),
             drain_lock: tokio::sync::Mutex::default(),
             status_lock: Mutex::default(),
@@ -105,7 +104,7 @@ impl PeerReplication {
         self.stream.reset(bounds);
         *self.incoming.lock() = StreamReceiver::default();
         *self.announced.lock() = AnnouncedState::default();
-        self.capabilities.store(Capabilities::ASSUMED.0, Ordering::Release);
+        self.capabilities.store(0, Ordering::Release);
         self.last_reply_ms.store(0, Ordering::Release);
         self.last_ack_ms.store(0, Ordering::Release);
     }
@@ -135,19 +134,18 @@ pub struct Replication {
 
 impl Replication {
     /// Creates the state with no links. `backlog` limits what is kept for a peer that does not
-    /// acknowledge. A peer has the `assumed` capabilities until its first handshake.
+    /// acknowledge.
     pub(super) fn new(
         cluster: &Arc<Cluster>,
         backlog: BacklogLimits,
         request_timeout_ms: u32,
-        assumed: Capabilities,
         metrics: &Arc<Metrics>,
     ) -> Replication {
         Replication {
             cluster: cluster.clone(),
             metrics: metrics.clone(),
             run: fastrand::u64(1..),
-            peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog, assumed)).collect(),
+            peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog)).collect(),
             backlog,
             maxmemory: AtomicU64::new(0),
             reserved: AtomicUsize::new(0),
@@ -187,61 +185,24 @@ impl Replication {
         self.outbox(peer).is_some()
     }
 
-    /// Whether no peer is known to support only one database.
-    pub fn all_support_databases(&self) -> bool {
-        let known = |peer| self.peers[usize::from(peer)].supports(Capability::Databases);
-        self.cluster.peers().all(known)
-    }
-
-    /// Whether all members, including unreachable ones, support flush
-    /// markers.
-    pub(crate) fn all_support_flush_markers(&self) -> bool {
-        let known = |peer| self.peers[usize::from(peer)].supports(Capability::FlushMarkers);
-        self.cluster.peers().all(known)
-    }
-
-    /// Whether `peer` is linked, and knows the request behind `KV.REPORT`.
-    pub(super) fn answers_reports(&self, peer: MemberIndex) -> bool {
-        self.is_linked(peer) && self.peers[usize::from(peer)].supports(Capability::Reports)
-    }
-
     /// Whether `peer` has announced `capability` since this node started.
     pub(super) fn supports(&self, peer: MemberIndex, capability: Capability) -> bool {
         self.peers[usize::from(peer)].supports(capability)
     }
 
-    /// Whether `peer` reads dependent records and states in parts.
-    pub(super) fn reads_partial_values(&self, peer: MemberIndex) -> bool {
-        self.peers[usize::from(peer)].supports(Capability::PartialValues)
+    /// Tells the store whether all members are linked.
+    pub(super) fn update_store_links(&self, engine: &Engine) {
+        engine
+            .store
+            .set_has_unlinked_member(!self.cluster.peers().all(|peer| self.is_linked(peer)));
     }
 
-    /// Tells the store which records the members can be sent.
-    pub(super) fn update_peer_formats(&self, engine: &Engine) {
-        // Every release that has made a handshake announces GC watermarks.
-        let is_outdated = |peer: MemberIndex| {
-            self.peers[usize::from(peer)].supports(Capability::GcWatermarks)
-                && !self.reads_partial_values(peer)
+    /// A member that has not been reached since this node started.
+    pub(super) fn unseen_member(&self) -> Option<NodeId> {
+        let is_unseen = |&it: &MemberIndex| {
+            self.peers[usize::from(it)].capabilities.load(Ordering::Acquire) == 0
         };
-        engine.store.set_peer_formats(if self.cluster.peers().any(is_outdated) {
-            PeerFormats::Outdated
-        } else if !self.cluster.peers().all(|peer| self.reads_partial_values(peer)) {
-            PeerFormats::Basic
-        } else if self.cluster.peers().all(|peer| self.is_linked(peer)) {
-            PeerFormats::All
-        } else {
-            PeerFormats::Degraded
-        });
-    }
-
-    /// A member that is not known to support level `linear`, if there is one.
-    pub(super) fn member_without_linear(&self) -> Option<NodeId> {
-        self.member_without(Capability::Linear)
-    }
-
-    /// A member that lacks `capability`, or has not been reached since this node started.
-    pub(super) fn member_without(&self, capability: Capability) -> Option<NodeId> {
-        let lacks_it = |peer: &MemberIndex| !self.peers[usize::from(*peer)].supports(capability);
-        self.cluster.peers().find(lacks_it).map(|peer| self.cluster.routes.node(peer))
+        self.cluster.peers().find(is_unseen).map(|peer| self.cluster.routes.node(peer))
     }
 
     /// Whether `peer` is unlinked and declared dead.

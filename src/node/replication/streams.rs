@@ -61,8 +61,8 @@ impl Replication {
         let (incarnations, fingerprint) =
             (engine.node_state.peer_incarnations(), Some(self.cluster.config_fingerprint()));
         let mut capabilities = match self.cluster.allows_together {
-            true => Capabilities::SUPPORTED,
-            false => Capabilities::SUPPORTED.without(Capability::LayoutTogether),
+            true => Capabilities::supported(),
+            false => Capabilities::supported().without(Capability::LayoutTogether),
         };
         if !engine.node_state.allows_documents() {
             capabilities = capabilities.without(Capability::DocumentsAllowed);
@@ -90,7 +90,9 @@ impl Replication {
             has_replaced_peer,
             lineage: Some(lineage),
             keyspaces,
-            history: Some(self.cluster.histories.claim_to(to)),
+            history: capabilities
+                .has(Capability::Histories)
+                .then(|| self.cluster.histories.claim_to(to)),
             epoch,
             fenced: self.cluster.fenced(),
             client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),
@@ -159,11 +161,6 @@ impl Replication {
         *self.peers[usize::from(peer)].announced.lock()
     }
 
-    /// Whether `peer` supports transactions; not assumed for a peer that was never linked.
-    pub(crate) fn has_txns(&self, peer: MemberIndex) -> bool {
-        self.peers[usize::from(peer)].supports(Capability::Txns)
-    }
-
     /// Resumes the stream to `peer` on a new link. A peer with an empty or outdated data directory
     /// detects that in the handshake, and reconnects as a node that has lost data.
     pub(crate) fn begin_stream(
@@ -181,9 +178,7 @@ impl Replication {
         let parked = stream.parked.take().expect("a stream is parked while there is no link");
         let start =
             link.attach_stream(parked, stream_position, handshake.is_lossy, &state.rate_limiter);
-        if handshake.capabilities.has(Capability::LargeRecords) {
-            link.with_stream(ReplicationStream::enable_parts);
-        }
+        link.with_stream(ReplicationStream::enable_parts);
         *state.outbox.write() = Some(link.clone());
         drop(stream);
         self.record_stream_start(peer, start);

@@ -23,7 +23,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::local::LocalExecutor;
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::common::forwarded_request::{ForwardedRequest, PopQuery, RemoteBlock, RerouteTime};
@@ -97,9 +96,7 @@ impl Scheduler {
             Ok(pinned) => pinned,
             Err(why) => return reply_error(out, self.cluster.read_error_text(&why)),
         };
-        if let Some((peer, id)) = batch.events.forwarded
-            && self.replication.supports(peer, Capability::Receipts)
-        {
+        if let Some((peer, id)) = batch.events.forwarded {
             for (at, value) in &pinned {
                 let (index, value) = (*at as u32, value.as_bytes());
                 batch.to(peer).send(&Message::PinnedArgument { id, index, value });

@@ -14,9 +14,7 @@
 //! appended before it. Otherwise it ignores it. The coordinator counts acknowledgements as for any
 //! write, so its ordinary reply covers every other case.
 
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo};
-use crate::replication::Replication;
 use kvorum_base::id::MemberIndex;
 use kvorum_coordinator::tally::TallyOutcome;
 use kvorum_peer::message::Message;
@@ -36,16 +34,14 @@ impl PendingWrite {
 
 /// Appends the early replies of a batch that is about to be sent. For its other writes, requests a
 /// prompt acknowledgement from the first replicas.
-pub(super) fn plan_confirmations(replication: &Replication, batch: &mut Batch) {
+pub(super) fn plan_confirmations(batch: &mut Batch) {
     let Batch { outgoing, pending_writes, .. } = batch;
-    let is_capable = |peer| replication.supports(peer, Capability::EarlyReplies);
     for peer in 0..outgoing.len() as MemberIndex {
         let to = outgoing.to(peer);
         for at in 0..to.waits.len() {
             if let AckWait { waiter: AckWaiter::BatchWrite(nth), replica_index, .. } = to.waits[at]
                 && let write = &mut pending_writes[nth]
                 && let Some(id) = write.early_reply_id(peer, replica_index)
-                && is_capable(peer)
             {
                 to.send(&Message::EarlyReply { id, reply: &write.reply });
                 write.has_early_reply = true;
@@ -60,9 +56,7 @@ pub(super) fn plan_confirmations(replication: &Replication, batch: &mut Batch) {
         let to = outgoing.to(peer);
         if to.waits.iter().any(is_urgent) {
             to.is_awaited = true;
-            if is_capable(peer) {
-                to.send(&Message::AckRequest);
-            }
+            to.send(&Message::AckRequest);
         }
     }
 }

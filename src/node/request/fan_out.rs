@@ -20,16 +20,11 @@ use kvorum_command::spec::ReplyMerge;
 use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_coordinator::admission::AdmissionError;
 use kvorum_resp::reply::Reply;
-use kvorum_ring::database::Database;
 use kvorum_storage::store::vnode_set::VnodeSet;
 
 use super::flush::has_valid_flush_args;
 use super::router::Router;
 use super::scan::{self, PerVnodeReader};
-
-/// The error for a request on another database than 0 while a peer supports only that one.
-pub const ONE_DATABASE_ERROR: &str = "ERR a node of the cluster runs an earlier release, which has only database 0: upgrade it \
-     first, nothing was done";
 
 impl Router {
     pub(super) fn execute_fan_out(
@@ -40,9 +35,6 @@ impl Router {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        if request.database != Database::FIRST && !self.replication.all_support_databases() {
-            return reply_error(out, ONE_DATABASE_ERROR);
-        }
         let rule = match kind {
             FanOutCommand::Scan => return self.scan(batch, request, out, reply_to),
             FanOutCommand::DbSize => MergeRule::Merge(ReplyMerge::Sum),

@@ -32,9 +32,6 @@ use super::quorum::QuorumCoordinator;
 /// The least memory that the delete of one key takes until it is replicated.
 pub(super) const DELETE_SIZE: usize = 64;
 
-const NO_MARKERS: &str =
-    "TRYAGAIN a flush of so many keys needs all members to be up and upgraded: nothing was deleted";
-
 impl QuorumCoordinator {
     /// Deletes every key of `vnodes`, which this node coordinates, or those of one database.
     pub(super) fn flush_vnodes(
@@ -50,20 +47,16 @@ impl QuorumCoordinator {
             return reply_error(out, error.to_string());
         }
         let all = VnodeSet::new(vnodes.iter().copied(), self.engine.store.vnode_count());
-        let has_markers = self.replication.all_support_flush_markers();
         // At level `quorum`, a replica that has missed a marker could serve what it covers.
         let is_strict = |vnode| self.cluster.strictest_at(vnode).is_strict();
-        let unmarked = vnodes.iter().filter(|&&vnode| {
-            self.cluster.routes.replicas(vnode).len() > 1 && (!has_markers || is_strict(vnode))
-        });
+        let unmarked = vnodes
+            .iter()
+            .filter(|&&vnode| self.cluster.routes.replicas(vnode).len() > 1 && is_strict(vnode));
         let needs_markers = are_too_many_deletes(&self.engine, || {
             let databases = unmarked.flat_map(|&vnode| self.engine.store.databases(vnode));
             databases.filter(|&(it, _)| is_flushed(only, it)).map(|(_, keys)| keys.live).sum()
         });
-        if needs_markers && !has_markers {
-            return reply_error(out, NO_MARKERS);
-        }
-        let uses_marker = |vnode| has_markers && (needs_markers || !is_strict(vnode));
+        let uses_marker = |vnode| needs_markers || !is_strict(vnode);
         let plans = all.as_slice().iter().map(|&vnode| {
             self.plan_flush(vnode, request.quorum_override, needs_markers && is_strict(vnode))
         });

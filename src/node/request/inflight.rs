@@ -247,7 +247,7 @@ impl QuorumCoordinator {
         }
         self.local.pubsub.publish_pending(batch);
         if batch.outgoing.iter().any(|to| !to.waits.is_empty()) {
-            plan_confirmations(&self.replication, batch);
+            plan_confirmations(batch);
         }
         self.hedge.track(batch);
         let keys: SmallVec<[SlabKey; 32]> = if batch.pending_writes.is_empty() {

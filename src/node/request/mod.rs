@@ -18,7 +18,7 @@ mod early_reply;
 mod eviction;
 mod expiry_check;
 pub mod explain;
-pub mod fan_out;
+pub(crate) mod fan_out;
 mod flush;
 pub(super) mod forward;
 pub mod group;

@@ -46,7 +46,7 @@ impl Executor {
         key: &[u8],
         timeout: Duration,
     ) -> Vec<ReplyBytes> {
-        let peers = self.cluster.peers().filter(|&peer| self.replication.answers_reports(peer));
+        let peers = self.cluster.peers().filter(|&peer| self.replication.is_linked(peer));
         self.query_peers(peers.collect(), kind, key, timeout).await
     }
 

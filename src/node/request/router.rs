@@ -9,7 +9,6 @@ use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
 use crate::cluster::Cluster;
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -124,9 +123,7 @@ impl Router {
     /// Whether a request is a multi-key command that its coordinator, and any successor, runs whole.
     #[inline]
     fn can_route_whole(&self, request: &Request<'_>) -> bool {
-        request.is_multi_key()
-            && MultiKeyCommand::can_run(&self.local, request)
-            && self.cluster.peers().all(|it| self.replication.supports(it, Capability::MultiKey))
+        request.is_multi_key() && MultiKeyCommand::can_run(&self.local, request)
     }
 
     /// Whether a command that was routed whole must be split after all, as after a change of the

@@ -20,7 +20,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::cluster::Cluster;
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::Batch;
 use crate::common::blocked_clients::BlockedClients;
 use crate::common::forwarded_request::{ForwardedRequest, RerouteTime};
@@ -79,7 +78,7 @@ impl ServedPops {
     ) {
         let origin = self.cluster.routes.node(origin);
         self.record(self.cluster.id(), origin, id);
-        for peer in peers.filter(|&peer| self.is_capable(peer)) {
+        for peer in peers {
             Message::Pop { id, step: PopStep::Notice(origin) }.encode(&mut batch.to(peer).frames);
         }
     }
@@ -140,7 +139,7 @@ impl ServedPops {
         query.may_be_served |= self.has_notice(routes.node(lost), self.cluster.id(), id);
         let mut is_open = query.may_be_served;
         for peer in self.cluster.peers().filter(|&peer| !query.answered.contains(peer)) {
-            if !self.is_capable(peer) || routes.reachability(peer) == Reachability::Down {
+            if routes.reachability(peer) == Reachability::Down {
                 continue;
             }
             let is_linked = self.replication.outbox(peer).is_some();
@@ -166,10 +165,6 @@ impl ServedPops {
         if !query.may_be_served {
             remote.query = None;
         }
-    }
-
-    fn is_capable(&self, peer: MemberIndex) -> bool {
-        self.replication.supports(peer, Capability::ServedPops)
     }
 
     fn record(&self, coordinator: NodeId, origin: NodeId, id: u64) {

@@ -26,7 +26,6 @@ use kvorum_ring::topology::{Epoch, Topology};
 use kvorum_runtime::task::{block_in_place, spawn};
 use kvorum_runtime::time::{Instant, sleep, timeout};
 use kvorum_runtime::{debug, error, info, warn};
-use kvorum_storage::store::dependent_write::PeerFormats;
 
 use super::TopologyService;
 use crate::cluster::apply_topology::{ApplyTopologyError, peer_addresses};
@@ -241,10 +240,10 @@ impl TopologyService {
         self.engine.vnodes().for_each(|vnode| self.engine.store.set_only_replica(vnode, false));
         let closes = topology.prefix_move().is_some_and(PrefixMove::is_closed);
         self.linear.prepare(&topology);
-        // A new member may run an older release.
-        self.engine.store.set_peer_formats(PeerFormats::Basic);
+        // A new member has no link yet.
+        self.engine.store.set_has_unlinked_member(true);
         let must_wait = self.switch_routes(topology);
-        self.replication.update_peer_formats(&self.engine);
+        self.replication.update_store_links(&self.engine);
         self.linear.apply_topology();
         if closes {
             self.invalidate_client_caches();

@@ -23,7 +23,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::capabilities::Capability;
 use kvorum_base::id::NodeId;
 use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::handler::AdminCommand;
@@ -300,15 +299,6 @@ impl TopologyService {
             && let Err(why @ PlanError::Outdated(_)) = facts.plan(&view.document, &ops)
         {
             return Err(why.to_string());
-        }
-        if ops.iter().any(|op| matches!(op, TopologyOp::Region(_)))
-            && self.cluster.topology().regions().names().is_empty()
-            && let Some(node) = self.replication.member_without(Capability::Regions)
-        {
-            return Err(format!(
-                "TRYAGAIN regions need all members upgraded, and {node} runs an older release or has \
-                 not been reached yet, nothing was done"
-            ));
         }
         Ok(MetaRequest::Commit(ops))
     }

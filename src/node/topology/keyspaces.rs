@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::cluster::capabilities::Capability;
 use crate::topology::commands::{parse_home, parse_region};
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::eviction_policy::EvictionPolicy;
@@ -161,13 +160,6 @@ impl TopologyService {
             Ok(policy) => policy,
             Err(why) => return reply_error(out, format!("ERR {why}")),
         };
-        // An older release could not read the topology.
-        if policy.is_some()
-            && let Some(node) = self.replication.member_without_linear()
-        {
-            let why = format!("{node} runs an older release or has not been reached yet");
-            return reply_error(out, format!("TRYAGAIN no POLICY can be set while {why}"));
-        }
         let proposal = match request.args {
             [_, what] if is_keyword(what, "list") => {
                 self.list_keyspaces(out);
@@ -296,18 +288,7 @@ impl TopologyService {
             _ => None,
         };
         if contract.is_some_and(|contract| contract.linear_fsync().is_some())
-            && let Some(node) = self.replication.member_without_linear()
-        {
-            return Err(MoveFailure::Unavailable(node).to_string());
-        }
-        let is_spread = matches!(
-            proposal,
-            MetaRequest::Create(.., Some(Layout::Spread))
-                | MetaRequest::CreateInRegions(_, _, Layout::Spread, _)
-        );
-        if is_spread
-            && contract.is_some_and(|contract| contract.linear_fsync().is_some())
-            && let Some(node) = self.replication.member_without(Capability::Shards)
+            && let Some(node) = self.replication.unseen_member()
         {
             return Err(MoveFailure::Unavailable(node).to_string());
         }

@@ -12,12 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::cluster::capabilities::Capability;
 use kvorum_anti_entropy::pending_sync::Effect;
 use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_base::time::MonotonicMs;
@@ -32,7 +30,7 @@ use kvorum_peer::message::Message;
 use kvorum_raft::state_machine::RaftTiming;
 use kvorum_ring::contract::Contract;
 use kvorum_ring::member::DEFAULT_REGION;
-use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
+use kvorum_ring::topology::Epoch;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{spawn, spawn_blocking};
 use kvorum_runtime::time::{Instant, Ticker, sleep, timeout};
@@ -107,8 +105,6 @@ pub(crate) struct MetaDriver {
     /// This node's region and zone, if configured.
     region: Option<String>,
     zone: Option<String>,
-    /// Whether each peer supports metadata group messages, by member index.
-    supports_meta: [AtomicBool; MEMBERS_MAX],
     view: Mutex<Option<MetaView>>,
 }
 
@@ -118,17 +114,8 @@ impl MetaDriver {
         (region, zone): (Option<String>, Option<String>),
     ) -> MetaDriver {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
-        let supports_meta = std::array::from_fn(|_| AtomicBool::new(false));
         let receiver = Mutex::new(Some(receiver));
-        MetaDriver {
-            events,
-            receiver,
-            contract,
-            region,
-            zone,
-            supports_meta,
-            view: Mutex::default(),
-        }
+        MetaDriver { events, receiver, contract, region, zone, view: Mutex::default() }
     }
 }
 
@@ -262,9 +249,8 @@ impl TopologyService {
         }
     }
 
-    /// Handles a new link to `peer`. `supports_meta` is whether it supports the metadata group.
-    pub(crate) fn on_meta_link_up(&self, peer: MemberIndex, supports_meta: bool) {
-        self.meta.supports_meta[usize::from(peer)].store(supports_meta, Ordering::Release);
+    /// Handles a new link to `peer`.
+    pub(crate) fn on_meta_link_up(&self, peer: MemberIndex) {
         let node = self.cluster.routes.node(peer);
         self.cluster.expect_layout_report(node);
         let _ = self.meta.events.try_send(MetaEvent::Linked(node));
@@ -310,12 +296,7 @@ impl TopologyService {
 
     pub(super) fn send_meta_message(&self, to: NodeId, message: &MetaMessage) {
         let peer = self.cluster.routes.index(to);
-        let supports_meta = |peer: &MemberIndex| {
-            self.meta.supports_meta[usize::from(*peer)].load(Ordering::Acquire)
-        };
-        if let Some(link) =
-            peer.filter(supports_meta).and_then(|peer| self.replication.outbox(peer))
-        {
+        if let Some(link) = peer.and_then(|peer| self.replication.outbox(peer)) {
             let _ = link.send(&Message::Meta { body: &message.to_bytes() });
         }
     }
@@ -530,9 +511,7 @@ impl TopologyService {
     /// Returns the operation that names the region of a cluster without regions after this node's.
     fn region_name_op(&self, document: &TopologyDocument) -> Option<TopologyOp> {
         let name = self.meta.region.clone().filter(|name| name != DEFAULT_REGION)?;
-        let can_name = document.topology.regions().names().is_empty()
-            && document.change.is_none()
-            && self.replication.member_without(Capability::Regions).is_none();
+        let can_name = document.topology.regions().names().is_empty() && document.change.is_none();
         can_name.then(|| TopologyOp::Region(RegionOp::Rename(DEFAULT_REGION.to_owned(), name)))
     }
 

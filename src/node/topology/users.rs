@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::access::user_change::{UserChange, has_same_users};
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::ReplyTo;
 use crate::common::reply_queue::ReplyQueue;
 use kvorum_base::id::NodeId;
@@ -165,18 +164,7 @@ impl TopologyService {
         spawn_blocking(move || node_state.store_users(file, &users, stored.as_deref())).await?
     }
 
-    /// Checks that a peer would enforce the cluster's users.
-    ///
-    /// # Errors
-    /// It would not; the reason to reject its link.
-    pub(crate) fn check_peer_users(&self, supports_users: bool) -> Result<(), &'static str> {
-        match supports_users || self.access.document().version == 0 {
-            true => Ok(()),
-            false => Err("the cluster has ACL users, which the peer's release ignores; upgrade it"),
-        }
-    }
-
-    /// Records a new link to a peer that supports users. Call it before the peer counts as
+    /// Records a new link to a peer. Call it before the peer counts as
     /// contacted, so that a starting node waits for its users.
     pub(crate) fn expect_users(&self, peer: NodeId) {
         self.users.peers.lock().insert(peer, None);
@@ -204,13 +192,6 @@ impl TopologyService {
         if let Some(known) = self.users.peers.lock().get_mut(&peer) {
             *known = (*known).max(Some(version));
         }
-    }
-
-    /// A member that may not enforce users: it runs an older release, or has not been reached.
-    /// There is none once the cluster has users.
-    pub fn member_without_users(&self) -> Option<NodeId> {
-        let member = self.replication.member_without(Capability::Users);
-        member.filter(|_| self.access.document().version == 0)
     }
 
     /// Changes the cluster's users. The reply goes to the next position in `replies`: for a
@@ -310,12 +291,7 @@ impl TopologyService {
     }
 
     async fn propose_users(&self, base: &UserDocument, users: &UserDocument) -> Result<(), String> {
-        if let Some(node) = self.member_without_users() {
-            let why = format!("{node} runs an older release or has not been reached yet");
-            return Err(format!("TRYAGAIN users cannot be changed while {why}, nothing was done"));
-        }
-        let has_deltas = self.replication.member_without(Capability::UserDeltas).is_none();
-        let request = match users.delta_since(base).filter(|_| has_deltas) {
+        let request = match users.delta_since(base) {
             Some(delta) => MetaRequest::ChangeUsers(delta),
             None => MetaRequest::SetUsers(users.clone()),
         };

@@ -67,6 +67,8 @@ pub struct Machine {
     pub dir_stamp: Cell<u64>,
     /// Whether the volume of that directory has stayed mounted since a process last used it.
     pub has_inode_mark: Cell<bool>,
+    /// Whether its node has only the capabilities of the previous release.
+    pub is_previous_release: Cell<bool>,
     /// What its processes have printed.
     pub output: RefCell<Vec<u8>>,
     /// Its file system, whose type belongs to a higher layer.

@@ -8,7 +8,6 @@ use kvorum_command::spec::handler::Connection;
 use kvorum_command::spec::parse::parse_i64;
 use kvorum_command::table::error;
 use kvorum_coordinator::quorum::QuorumOverride;
-use kvorum_node::request::fan_out::ONE_DATABASE_ERROR;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_ring::database::Database;
 
@@ -53,7 +52,7 @@ pub(crate) fn run(
             reset(session, out);
             Ok(())
         }
-        Connection::Select => select(server, session, args, out),
+        Connection::Select => select(session, args, out),
         Connection::SwapDb => {
             out.error(NO_SWAP);
             Ok(())
@@ -116,16 +115,11 @@ fn reset(session: &mut Session, out: &mut Reply) {
 }
 
 fn select<'a>(
-    server: &Server,
     session: &mut Session,
     args: &[&'a [u8]],
     out: &mut Reply,
 ) -> Result<(), CommandError<'a>> {
     let database = parse_db_index(args[1], session.settings.databases)?;
-    if database != Database::FIRST && !server.node.replication.all_support_databases() {
-        out.error(ONE_DATABASE_ERROR);
-        return Ok(());
-    }
     session.select(database);
     out.ok();
     Ok(())

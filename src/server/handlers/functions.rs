@@ -20,10 +20,6 @@ use crate::Server;
 use crate::session::Session;
 use crate::session::script_fetch::{LibraryFreshness, reads_libraries};
 
-/// The error while a node of an older release would treat the libraries as a client's key.
-pub(crate) const TOO_OLD: &str = "ERR a node of the cluster runs an earlier release, which has no \
-                                  functions: upgrade it first, nothing was done";
-
 /// The transaction that runs a FUNCTION subcommand, or `None` if this node answers it.
 /// `changes_libraries` means that it follows a command that changes the libraries.
 pub(crate) fn as_txn<'a>(
@@ -66,7 +62,6 @@ pub(crate) fn run(
             (_, Some(error)) => out.error(error),
             (libraries, None) => query(what, &libraries, args, out),
         },
-        _ if !server.node.replication.all_support_databases() => out.error(TOO_OLD),
         _ => {
             if let Some((txn_spec, args)) = as_txn(spec, args, false) {
                 let mut quorum = session.quorum_override;

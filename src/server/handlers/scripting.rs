@@ -104,7 +104,7 @@ impl ScriptCall {
                 (Some(script.digest), script.text, key_count)
             }
         };
-        self.encode(server, session, code)
+        self.encode(session, code)
     }
 
     /// The script of an EVAL or EVALSHA, and the number of its keys.
@@ -135,16 +135,11 @@ impl ScriptCall {
 
     fn encode(
         self,
-        server: &Server,
         session: &Session,
         (digest, text, key_count): (Option<ScriptSha>, Bytes, usize),
     ) -> Result<ResolvedScript, Vec<u8>> {
         let user = session.login.restricted_user().map(|user| &user.name[..]);
-        if let Some(node) = user.and_then(|_| server.node.topology.member_without_users()) {
-            let why = format!("{node} runs an older release or has not been reached yet");
-            return Err(format!("TRYAGAIN a restricted user cannot run scripts while {why}").into());
-        }
-        let (database, databases) = (session.database, session.databases(server));
+        let (database, databases) = (session.database, session.settings.databases);
         Ok(ResolvedScript {
             spec: self.txn_spec(),
             digest: digest.map(|digest| digest.digits()),
@@ -212,7 +207,7 @@ pub(crate) fn call(
         let (keys, args) = args[3..].split_at(key_count);
         let scope = ScriptScope {
             database: session.database,
-            databases: session.databases(server),
+            databases: session.settings.databases,
             user: None,
         };
         let body = TxnBody::Script {
@@ -223,7 +218,7 @@ pub(crate) fn call(
         if keys.first().is_some_and(|key| session.run_txn_here(server, (spec, key), &body, out)) {
             return;
         }
-        script_call.encode(server, session, (Some(source.digest), source.text, key_count))
+        script_call.encode(session, (Some(source.digest), source.text, key_count))
     };
     match prepared {
         Ok(script) => {

@@ -79,7 +79,7 @@ pub(super) fn sync(server: &Server, session: &mut Session, out: &mut Reply) {
         (_, Some(error)) => return out.error(error),
         (libraries, None) => libraries.dump(),
     };
-    let node = LocalRequester::new(server.node.clone(), session.databases(server), libraries);
+    let node = LocalRequester::new(server.node.clone(), session.settings.databases, libraries);
     let client = session.client.clone();
     let spawned = thread::spawn("kvorum-export", move || {
         if let Err(error) = node.runtime.clone().enter(|| send_export(node, &client.replies)) {

@@ -47,10 +47,6 @@ impl Session {
             _ => None,
         };
         if let Some((spec, args)) = functions::as_txn(spec, args, changes_libraries) {
-            if !server.node.replication.all_support_databases() {
-                out.error(functions::TOO_OLD);
-                return None;
-            }
             draft.push_copy(spec, &args);
             return Some(spec);
         }

@@ -242,14 +242,9 @@ impl Session {
             spec,
             args,
             self.database,
-            self.databases(server),
+            self.settings.databases,
             server.node.cluster.key_placement(),
         )
-    }
-
-    /// The number of usable databases: one while any node lacks support for more.
-    pub(crate) fn databases(&self, server: &Server) -> u16 {
-        if server.node.replication.all_support_databases() { self.settings.databases } else { 1 }
     }
 
     /// Runs a request whose keys already have their stored names.

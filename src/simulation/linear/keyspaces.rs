@@ -219,9 +219,9 @@ fn wiped_node_does_not_answer_from_the_initial_topology() {
     });
 }
 
-/// A member counts as an older release until it has announced the level in a handshake.
+/// A new group starts only once all members have reported.
 #[test]
-fn creation_is_rejected_until_every_member_has_announced_the_level() {
+fn creation_is_rejected_until_every_member_has_been_reached() {
     simulate(|| {
         let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--vnodes 32"));
         [1, 3].iter().for_each(|&node| cluster.kill(node));

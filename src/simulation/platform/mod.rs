@@ -29,6 +29,11 @@ use kvorum_storage::store::overflow::eager_moves;
 
 use super::harness::nodes::{Addresses, Launch, WAN_ROUND_TRIP};
 
+thread_local! {
+    /// The node that has only the capabilities of the previous release.
+    pub(crate) static PREVIOUS_RELEASE_ON: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
 pub(crate) type SavedDir = saved_dir::SavedDir;
 pub(crate) type Cut = network::Cut;
 pub(crate) type Edge = network::Edge;
@@ -120,6 +125,7 @@ impl Testbed {
     pub(crate) fn add_host(&mut self, id: usize) -> Addresses {
         let (machine, disk) = (Rc::new(Machine { id, ..Machine::default() }), SimDisk::default());
         machine.disk.replace(Some(Box::new(disk.clone())));
+        machine.is_previous_release.set(PREVIOUS_RELEASE_ON.get() == Some(id));
         let process = Cell::new(ProcessState::Down);
         let host = Host { machine, disk, free_space: Cell::new(None), process };
         host.reset_sync_time();

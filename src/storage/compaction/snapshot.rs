@@ -196,8 +196,6 @@ fn parent_of(target: &Path) -> &Path {
 fn restored_state(state: &NodeStateFile) -> NodeStateFile {
     let boot = Boot(state.boot.0.saturating_add(BOOT_GAP).min(u16::MAX - 1));
     NodeStateFile {
-        uses_author_watermarks: state.uses_author_watermarks,
-        uses_receipts: state.uses_receipts,
         allows_documents: state.allows_documents,
         boot,
         starts: state.starts.clone(),

@@ -167,8 +167,11 @@ mod tests {
             has_bounds: true,
             topology_epoch: 7,
             files: ["group", "met"].map(str::to_owned).into(),
+            birth_stamp: Some("12-34".to_owned()),
+            mount: Some(2),
         };
-        let text = "node 3\nid c1\nhistory 2 a b0\nunmet 4\nbounds yes\nepoch 7\nfiles group met\n";
+        let text = "node 3\nid c1\nhistory 2 a b0\nunmet 4\nbounds yes\nepoch 7\nfiles group met\n\
+                    born 12-34\nmount 2\n";
         assert_eq!(record.lines(), text);
         let field =
             |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

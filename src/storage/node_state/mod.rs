@@ -209,8 +209,6 @@ impl NodeState {
             absent_peers,
             machine_boot_id: machine,
             layout: layout_made,
-            uses_author_watermarks: before.as_ref().is_some_and(|old| old.uses_author_watermarks),
-            uses_receipts: before.as_ref().is_some_and(|old| old.uses_receipts),
             allows_documents: before.as_ref().is_some_and(|old| old.allows_documents),
             rotated_identity,
             stamp: Some(lock.stamp.clone()),
@@ -278,19 +276,6 @@ impl NodeState {
             true => self.incarnation().interim_actor(node),
             false => self.incarnation().lasting_actor(node),
         }
-    }
-
-    /// Whether all members kept receipts when they were last seen.
-    pub fn uses_receipts(&self) -> bool {
-        self.with_state(|state| state.uses_receipts)
-    }
-
-    /// Persists that.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
-    pub fn record_receipts(&self, uses_receipts: bool) -> io::Result<()> {
-        self.update(|state| state.uses_receipts = uses_receipts)
     }
 
     /// Whether the cluster takes JSON documents.
@@ -588,19 +573,6 @@ impl NodeState {
             state.lineage.on_replaced();
         })?;
         Ok(true)
-    }
-
-    /// Whether all members have been seen to support author watermarks.
-    pub fn uses_author_watermarks(&self) -> bool {
-        self.state_file.lock().uses_author_watermarks
-    }
-
-    /// Records that they do.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
-    pub fn record_author_watermarks(&self) -> io::Result<()> {
-        self.update(|state| state.uses_author_watermarks = true)
     }
 
     /// The known incarnations of other nodes.

@@ -13,8 +13,6 @@
 //! cluster 00c0ffee00c0ffee
 //! damaged 17 233        vnodes that had corrupt records; only with `whole no`
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
-//! authors yes           all members support author watermarks; only once that is known
-//! receipts yes          all members kept receipts when last seen; only if so
 //! sole yes              a client has asked this directory for W=1; only if so
 //! partial yes           a repair has changed some keys and is not over; only if so
 //! remote yes            the same for a repair from another region
@@ -74,10 +72,6 @@ pub struct NodeStateFile {
     pub damaged: BTreeSet<VnodeId>,
     /// The peers recorded as absent.
     pub absent_peers: AbsentPeers,
-    /// Whether all members have been seen to support author watermarks.
-    pub uses_author_watermarks: bool,
-    /// Whether all members kept the receipts of `linear` writes when they were last seen.
-    pub uses_receipts: bool,
     /// Whether the cluster takes JSON documents. It is never unset.
     pub allows_documents: bool,
     /// The machine's boot id when recovery last completed; empty if unknown.
@@ -131,8 +125,6 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         machine_boot_id,
         layout,
         rotated_identity,
-        uses_author_watermarks,
-        uses_receipts,
         allows_documents,
         stamp,
         lineage,
@@ -156,9 +148,6 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         text += &format!("damaged{vnodes}\n");
     }
     text += &absent_peers.lines();
-    if *uses_author_watermarks {
-        text += "authors yes\n";
-    }
     if *has_sole_copies {
         text += "sole yes\n";
     }
@@ -167,9 +156,6 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     }
     if partial_repair.is_remote {
         text += "remote yes\n";
-    }
-    if *uses_receipts {
-        text += "receipts yes\n";
     }
     if *passes_actor_on {
         text += "heir yes\n";
@@ -213,8 +199,6 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             machine_boot_id,
             layout,
             rotated_identity,
-            uses_author_watermarks: false,
-            uses_receipts: false,
             allows_documents: false,
             stamp: None,
             lineage: Lineage::default(),
@@ -263,8 +247,6 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         complete: if marked.is_some() { flag("whole")? } else { true },
         damaged,
         absent_peers: AbsentPeers::parse(value)?,
-        uses_author_watermarks: flag("authors") == Some(true),
-        uses_receipts: flag("receipts") == Some(true),
         allows_documents: text.starts_with(HEAD_WITH_DOCUMENTS),
         machine_boot_id: value("machine")?.to_owned(),
         layout: Some(layout),
@@ -309,8 +291,6 @@ mod tests {
     #[test]
     fn format_is_stable_and_round_trips() {
         let state = NodeStateFile {
-            uses_author_watermarks: false,
-            uses_receipts: false,
             allows_documents: false,
             stamp: None,
             lineage: Lineage::default(),

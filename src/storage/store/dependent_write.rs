@@ -10,7 +10,6 @@ use bytes::BytesMut;
 
 use crate::log::frame::FrameKind;
 use kvorum_base::id::VnodeId;
-use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use kvorum_base::time::{Dot, UnixMs};
 use kvorum_value::entry::Entry;
 use kvorum_value::mutation::{Edit, Mutation};
@@ -23,20 +22,6 @@ use super::{Store, VnodeState};
 
 /// A patched string is compressed when it has not been written for this long.
 const REST_MS: u64 = 10_000;
-
-/// What the other members can be sent.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum PeerFormats {
-    /// All kinds of records.
-    All = 0,
-    /// The same, but a member is unreachable. Its fallback replica would need a whole collection to
-    /// merge a range removal.
-    Degraded = 1,
-    /// A member may not read dependent records, nor states in parts.
-    Basic = 2,
-    /// A member is known to read neither, nor streams.
-    Outdated = 3,
-}
 
 /// Whether `change` may have a dependent record.
 #[inline]
@@ -55,26 +40,14 @@ pub(super) fn may_be_dependent(change: &Mutation<'_>) -> bool {
 }
 
 impl Store {
-    /// Sets what the other members can be sent.
-    pub fn set_peer_formats(&self, formats: PeerFormats) {
-        self.peer_formats.store(formats as u8, Ordering::Relaxed);
+    /// Sets whether a member is unreachable. Its fallback replica would need a whole collection to
+    /// merge a range removal.
+    pub fn set_has_unlinked_member(&self, has_one: bool) {
+        self.has_unlinked_member.store(has_one, Ordering::Relaxed);
     }
 
-    pub(super) fn peer_formats(&self) -> PeerFormats {
-        [PeerFormats::All, PeerFormats::Degraded, PeerFormats::Basic, PeerFormats::Outdated]
-            [usize::from(self.peer_formats.load(Ordering::Relaxed))]
-    }
-
-    pub(super) fn has_outdated_peer(&self) -> bool {
-        self.peer_formats.load(Ordering::Relaxed) == PeerFormats::Outdated as u8
-    }
-
-    /// Whether adding `added` bytes to a collection of `size` would make it too large for a member
-    /// that can only receive it whole.
-    #[inline]
-    pub(super) fn outgrows_peers(&self, size: usize, added: usize) -> bool {
-        (size..size + added).contains(&WHOLE_COLLECTION_SIZE_MAX)
-            && self.peer_formats() >= PeerFormats::Basic
+    pub(super) fn has_unlinked_member(&self) -> bool {
+        self.has_unlinked_member.load(Ordering::Relaxed)
     }
 
     /// Applies `change` to `entry` as a replica, and appends a dependent record to `out`. Returns
@@ -88,19 +61,13 @@ impl Store {
         entry: &mut Entry,
         out: &mut BytesMut,
     ) -> bool {
-        match (change, self.peer_formats()) {
-            (Mutation::Patch(_), PeerFormats::Basic | PeerFormats::Outdated) => false,
-            (Mutation::Patch(edit), _) => entry.patch_string(key, edit, (dot, now), out),
-            (Mutation::Edit(edits), formats) if entry.has_large_collection() => {
-                let count_min = match formats {
-                    PeerFormats::All => REMOVED_MIN.get(),
-                    // A larger collection exists only if all members have read such records.
-                    PeerFormats::Basic | PeerFormats::Outdated
-                        if entry.size() <= WHOLE_COLLECTION_SIZE_MAX =>
-                    {
-                        return false;
-                    }
-                    _ => REMOVED_BY_NAME_MAX,
+        match change {
+            Mutation::Patch(edit) => entry.patch_string(key, edit, (dot, now), out),
+            Mutation::Edit(edits) if entry.has_large_collection() => {
+                let count_min = if self.has_unlinked_member() {
+                    REMOVED_BY_NAME_MAX
+                } else {
+                    REMOVED_MIN.get()
                 };
                 entry.remove_ranges(key, (edits, count_min), (dot, now), out)
             }

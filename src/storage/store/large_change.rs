@@ -16,7 +16,6 @@ use kvorum_value::record::{Record, encoded_size};
 
 use super::accounting::ElementChange;
 use super::block::Block;
-use super::dependent_write::PeerFormats;
 use super::entry_change::with_editor;
 use super::vnode_write::{LoggableRecord, VnodeWrite};
 
@@ -29,7 +28,7 @@ pub(super) fn edit_large(
     dot: Dot,
     out: &mut BytesMut,
 ) -> Option<Result<(), ApplyError>> {
-    let (Mutation::Edit(edits), PeerFormats::All) = (change, keys.store.peer_formats()) else {
+    let (Mutation::Edit(edits), false) = (change, keys.store.has_unlinked_member()) else {
         return None;
     };
     let (start, is_only_replica) = (out.len(), keys.vnode.is_only_replica);

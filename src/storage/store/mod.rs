@@ -48,7 +48,7 @@ pub mod cold_read;
 mod compressed_pages;
 mod concurrent_rewrite;
 pub mod defrag;
-pub mod dependent_write;
+mod dependent_write;
 pub mod disk_space;
 mod entry_change;
 pub mod eviction;
@@ -97,7 +97,7 @@ use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use smallvec::{SmallVec, smallvec};
 
@@ -191,8 +191,7 @@ pub struct Store {
     pub(super) pages: Option<Arc<PageFile>>,
     compressed_pages: Arc<CompressedPages>,
     parts: PartStates,
-    /// The [`dependent_write::PeerFormats`].
-    peer_formats: AtomicU8,
+    has_unlinked_member: AtomicBool,
     /// The author of this node's writes.
     actor: AtomicU32,
     /// The timestamp of the last fork.
@@ -541,7 +540,7 @@ impl Store {
             parts: PartStates::default(),
             actor: AtomicU32::new(0),
             forked_at: AtomicU64::new(0),
-            peer_formats: AtomicU8::new(dependent_write::PeerFormats::All as u8),
+            has_unlinked_member: AtomicBool::new(false),
             #[cfg(any(test, feature = "simulation"))]
             moves_eagerly: log.is_some() && overflow::eager_moves::IS_ENABLED.get(),
             log,
@@ -721,7 +720,6 @@ impl Store {
         let tracks_access = self.sweep.has_budget();
         read_fn(&VnodeRead {
             table: locked.table(),
-            has_outdated_peer: self.has_outdated_peer(),
             seed: self.seed,
             store: self,
             now,

@@ -40,7 +40,6 @@ pub struct KeySnapshot {
     forked_at: Hlc,
     token_signer: TokenSigner,
     allows_siblings: bool,
-    has_outdated_peer: bool,
     now: UnixMs,
     /// Whether a key outside the snapshot was requested.
     is_incomplete: Cell<bool>,
@@ -140,10 +139,6 @@ impl KeyReader for KeySnapshot {
         self.find(key).cloned()
     }
 
-    fn has_outdated_peer(&self) -> bool {
-        self.has_outdated_peer
-    }
-
     fn allows_siblings(&self) -> bool {
         self.allows_siblings
     }
@@ -190,7 +185,6 @@ impl Store {
             forked_at: self.forked_at(),
             token_signer: *self.token_signer(),
             allows_siblings: self.allows_siblings(),
-            has_outdated_peer: self.has_outdated_peer(),
             now: self.clamp_now(now),
             is_incomplete: Cell::new(false),
         })

@@ -305,7 +305,6 @@ impl<'a> TxnGuard<'a> {
         let locked = self.locked.iter().find(|locked| locked.vnode == vnode)?;
         Some(VnodeRead {
             table: locked.table.table(),
-            has_outdated_peer: self.store.has_outdated_peer(),
             seed: self.store.seed(),
             store: self.store,
             now: locked.now,
@@ -728,10 +727,6 @@ impl KeyReader for TxnGuard<'_> {
 
     fn can_read_any_key(&self) -> bool {
         self.sees_all
-    }
-
-    fn has_outdated_peer(&self) -> bool {
-        self.store.has_outdated_peer()
     }
 
     fn has_all_members(&self) -> bool {

@@ -46,7 +46,6 @@ pub struct VnodeRead<'a> {
     pub(super) now: UnixMs,
     /// Whether accesses are recorded for the CLOCK sweep in `cooling`.
     pub(super) tracks_access: bool,
-    pub(super) has_outdated_peer: bool,
     pub(super) accesses: &'a AccessTable,
     pub(super) missing: &'a ColdMisses,
 }
@@ -54,10 +53,6 @@ pub struct VnodeRead<'a> {
 impl KeyReader for VnodeRead<'_> {
     fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
         self.lookup(key)
-    }
-
-    fn has_outdated_peer(&self) -> bool {
-        self.has_outdated_peer
     }
 
     fn memory(&self, key: &[u8]) -> Option<usize> {

@@ -101,7 +101,6 @@ impl VnodeSetRead<'_> {
         let (store, at) = (self.store, self.vnodes.position(vnode)?);
         Some(VnodeRead {
             table: self.tables[at].table(),
-            has_outdated_peer: store.has_outdated_peer(),
             seed: store.seed(),
             store,
             now: self.now,

@@ -47,7 +47,7 @@ use kvorum_value::view::{ColdMisses, KeyReader, KeyView};
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding, Generation};
 use super::cold_read::block_of;
-use super::dependent_write::{PeerFormats, may_be_dependent};
+use super::dependent_write::may_be_dependent;
 use super::disk_space::relogged_size;
 use super::footprint::Footprint;
 use super::table::TableMut;
@@ -111,12 +111,6 @@ impl LocalWrite<'_> {
             return Ok(RecordCoverage::Delta);
         }
         let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
-        if unlikely!(store.peer_formats() >= PeerFormats::Basic)
-            && entry.is_large()
-            && store.outgrows_peers(entry.size(), added)
-        {
-            return Err(ApplyError::RecordTooLarge);
-        }
         if !self.journal.has_space_for(relogged_size(entry, change)) {
             return Err(ApplyError::NoSpace);
         }
@@ -218,10 +212,6 @@ impl KeyReader for VnodeWrite<'_> {
         self.vnode.is_only_replica && self.store.is_single_node()
     }
 
-    fn has_outdated_peer(&self) -> bool {
-        self.store.has_outdated_peer()
-    }
-
     fn has_all_members(&self) -> bool {
         self.store.has_all_members()
     }
@@ -240,7 +230,6 @@ impl VnodeWrite<'_> {
     pub fn read(&self) -> VnodeRead<'_> {
         VnodeRead {
             table: self.table.read(),
-            has_outdated_peer: self.store.has_outdated_peer(),
             seed: self.seed(),
             store: self.store,
             now: self.now,
@@ -334,10 +323,6 @@ impl VnodeWrite<'_> {
         actor: Actor,
         out: &mut BytesMut,
     ) -> Result<Dot, ApplyError> {
-        if unlikely!(self.store.has_outdated_peer()) && change.writes_stream() {
-            return Err(ApplyError::StreamsUnsupported);
-        }
-
         let after = match change {
             // The client may have seen writes that this node has not received.
             Mutation::WithContext(seen) => {

@@ -18,7 +18,6 @@ use kvorum_raft::log::{LogIndex, Term};
 use super::LinearGroup;
 use super::gated::LEADER_CHANGED;
 use super::resend_order::LaterRequests;
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::forwarded_request::ForwardedRequest;
@@ -135,12 +134,7 @@ impl ForwardedRequest {
 }
 
 impl Forwarder {
-    /// Every replica must keep receipts, since any may have to answer for them.
-    fn can_use_sessions(&self) -> bool {
-        self.cluster.peers().all(|peer| self.replication.supports(peer, Capability::Receipts))
-    }
-
-    /// The session for a request to `leader`, if the cluster has sessions. `None` if it must wait.
+    /// The session for a request to `leader`. `None` if it must wait.
     pub(super) fn join_session<'g>(
         &self,
         group: &'g LinearGroup,
@@ -156,15 +150,12 @@ impl Forwarder {
         }
         let is_open =
             |own: &Arc<LeaderSession>| group.check_session(own, GroupRoute::Forward(leader));
-        session.as_ref().map_or_else(|| !self.can_use_sessions(), is_open).then_some(session)
+        session.as_ref().is_some_and(is_open).then_some(session)
     }
 
-    /// Opens a session with `leader`, unless the group has one or a member is too old.
+    /// Opens a session with `leader`, unless the group has one.
     #[cold]
     fn open_session(&self, group: &LinearGroup, leader: NodeId, link: Arc<Outbox>) {
-        if !self.can_use_sessions() {
-            return;
-        }
         group.session.write().get_or_insert_with(|| {
             let (id, term) = (SessionId(fastrand::u64(..)), group.leader_term());
             // Without this message the leader serves nothing, which ends the session.
@@ -178,7 +169,7 @@ impl Forwarder {
     /// The query about the group's session, if that has ended or `must_end`.
     pub(crate) fn poll_session(&self, group: &LinearGroup, must_end: bool) -> Option<ReceiptQuery> {
         let session = group.session.read().clone()?;
-        if group.check_session(&session, group.route()) && self.can_use_sessions() && !must_end {
+        if group.check_session(&session, group.route()) && !must_end {
             return None;
         }
         session.end(&group.queue);

@@ -14,7 +14,7 @@ use kvorum_coordinator::routing_table::WriteRecipient;
 use kvorum_coordinator::sloppy_quorum::{Fallback, QuorumPlan};
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
-use kvorum_value::record::{LARGE_RECORD_SIZE, decode_key, decode_txn, is_txn};
+use kvorum_value::record::{LARGE_RECORD_SIZE, decode_key};
 
 use super::QuorumCoordinator;
 
@@ -166,10 +166,7 @@ impl QuorumCoordinator {
         let size = records.contents().len();
         let is_large = size > LARGE_RECORD_SIZE;
         batch.added_size += if is_large { size } else { 0 };
-        let can_share = is_large
-            && records.ends == [size]
-            && (!is_txn(records.contents())
-                || self.cluster.peers().all(|peer| self.replication.has_txns(peer)));
+        let can_share = is_large && records.ends == [size];
         let shared = can_share
             .then(|| records.take_frame(if is_here { vnode } else { home(records.contents()) }));
         self.cluster.routes.recipients(replicas, fallbacks).for_each(
@@ -179,11 +176,6 @@ impl QuorumCoordinator {
                     outgoing.replicate_shared(frame);
                 } else {
                     for record in records.iter() {
-                        if is_txn(record) && !self.replication.has_txns(peer) {
-                            let parts = decode_txn(record).and_then(Result::ok).unwrap_or_default();
-                            parts.into_iter().for_each(|part| outgoing.replicate(home(part), part));
-                            continue;
-                        }
                         outgoing.replicate(if is_here { vnode } else { home(record) }, record);
                     }
                 }

@@ -23,7 +23,6 @@ use super::ReplicaReceiver;
 use super::dependent_record::SharedWaitingRecords;
 use super::merge::MergeResult;
 use super::screening::StateSender;
-use crate::cluster::capabilities::Capability;
 use crate::engine::data_loss::LogOutage;
 use crate::request::Executor;
 
@@ -55,8 +54,7 @@ impl ReplicaReceiver {
     ) -> Option<PartialRecord> {
         let parts = decode_txn(bytes)?.ok()?;
         let is_suitable = parts.iter().any(|part| is_slow_to_merge(part))
-            && !parts.iter().any(|part| is_dependent(part))
-            && self.replication.supports(peer, Capability::EarlyReplies);
+            && !parts.iter().any(|part| is_dependent(part));
         if !is_suitable || !waiting.lock().begin_background_txn(bytes) {
             return None;
         }

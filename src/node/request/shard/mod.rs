@@ -21,7 +21,6 @@ pub(crate) mod stray_keys;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
@@ -84,12 +83,8 @@ impl Router {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        let is_outdated = |peer| {
-            self.replication.is_linked(peer) && !self.replication.supports(peer, Capability::Shards)
-        };
         let is_spread = !self.local.is_together()
-            && self.local.check_together(&self.local.vnodes_of(request)) == Err(CROSSSLOT)
-            && !self.cluster.peers().any(is_outdated);
+            && self.local.check_together(&self.local.vnodes_of(request)) == Err(CROSSSLOT);
         let command = is_spread.then(|| ShardCommand::new(request.spec, request.args));
         let writes_one_key = |command: &ShardCommand| match StepPlan::of(command, &slot_shard) {
             Some(StepPlan::Gathered(step)) => step.runners.len() <= 1 || command.is_pop(),

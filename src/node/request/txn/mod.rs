@@ -349,14 +349,13 @@ impl Router {
     /// keys.
     pub(super) fn is_atomic_write(&self, request: &Request<'_>) -> bool {
         let routes = &self.cluster.routes;
-        let supports_txns = |peer| peer == routes.me() || self.replication.has_txns(peer);
         request.spec.is_single_slot_write(request.args)
             && request.size() <= SIZE_MAX
             && self
                 .local
                 .single_vnode(request)
                 .and_then(|vnode| routes.expected_coordinator(vnode))
-                .is_some_and(supports_txns)
+                .is_some()
     }
 
     /// Routes a command as a transaction.

@@ -41,8 +41,6 @@ fn node_state_file() -> NodeStateFile {
         forked_at: Default::default(),
         stamp: None,
         lineage: Default::default(),
-        uses_author_watermarks: true,
-        uses_receipts: true,
         allows_documents: true,
         boot: Boot(7),
         starts: StartHistory::with_nonces(1, [10, 20, 30]),

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::BytesMut;
 
 use crate::log::tests::sim_disk::{PowerCut, SimDisk};
-use crate::store::dependent_write::PeerFormats;
 use crate::store::merge::MergeOutcome;
 use kvorum_base::id::Actor;
 use kvorum_base::time::{Hlc, UnixMs};
@@ -215,16 +214,12 @@ fn patches_are_logged_small_merged_in_order_and_compressed_at_rest() {
 }
 
 #[test]
-fn members_of_an_older_release_are_sent_no_dependent_records() {
+fn short_range_is_removed_by_name_while_a_member_is_unlinked() {
     let rig = open(&SimDisk::default(), 0);
     let trim = Mutation::edit_one(ValueKind::List, Edit::RemoveRange { index: 0, count: 50 });
     let patch = Mutation::Patch(Box::new(StringEdit::at(5_000, 0, b"b"[..].into())));
-    for (formats, expected) in [
-        (PeerFormats::All, [true, true]),
-        (PeerFormats::Degraded, [false, true]),
-        (PeerFormats::Basic, [false, false]),
-    ] {
-        rig.store.set_peer_formats(formats);
+    for (has_unlinked_member, expected) in [(false, [true, true]), (true, [false, true])] {
+        rig.store.set_has_unlinked_member(has_unlinked_member);
         rig.apply(KEY, &Mutation::Delete);
         add(&rig, ValueKind::List, 0..300);
         let trimmed = write(&rig, &trim);
