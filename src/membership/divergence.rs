@@ -12,8 +12,12 @@
 //!
 //! Neither holds while only one of the two nodes has lost or changed its directory.
 //!
+//! A clone of only some nodes may remember no such start. But its directory has been *active*, by a
+//! link or a change of the topology, in a start that no member knows. An older copy has not.
+//!
 //! Invariant: both ends of a link reach the same verdict from the same claims.
 
+use kvorum_base::time::UnixMs;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::incarnation::{Incarnation, StartHistory};
@@ -35,6 +39,40 @@ pub enum ReportTrust {
     Merged,
 }
 
+/// What two directories need to tell whether one has been active without the other's cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ActivityClaim {
+    /// The time and the nonce of the last start before this one in which the sender was active.
+    pub last_active: Option<(UnixMs, u32)>,
+    /// The nonces of the receiver's [starts](super::resume_points) that the sender knows.
+    pub known: Vec<u32>,
+    /// It may have forgotten those before this time.
+    pub known_since: UnixMs,
+}
+
+impl ActivityClaim {
+    fn is_unknown_to(&self, other: &ActivityClaim) -> bool {
+        self.last_active
+            .is_some_and(|(at, nonce)| at >= other.known_since && !other.known.contains(&nonce))
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let (at, nonce) = self.last_active.unwrap_or_default();
+        out.put_u64(at.0);
+        out.put_u32(nonce);
+        out.put_u64(self.known_since.0);
+        out.put_u8(self.known.len() as u8);
+        self.known.iter().for_each(|&nonce| out.put_u32(nonce));
+    }
+
+    fn decode(at: &mut Cursor<'_>) -> Result<ActivityClaim, WireError> {
+        let last_active = Some((UnixMs(at.u64()?), at.u32()?)).filter(|(at, _)| at.0 > 0);
+        let known_since = UnixMs(at.u64()?);
+        let known = (0..at.u8()?).map(|_| at.u32()).collect::<Result<_, _>>()?;
+        Ok(ActivityClaim { last_active, known, known_since })
+    }
+}
+
 /// What a node tells one peer about the starts of both. Nonces are cut to their random half.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StartClaim {
@@ -45,6 +83,8 @@ pub struct StartClaim {
     remembered: Option<(u32, u32)>,
     /// How it takes the receiver's report.
     pub trust: ReportTrust,
+    /// Empty unless it is set.
+    pub activity: ActivityClaim,
 }
 
 impl StartClaim {
@@ -58,7 +98,8 @@ impl StartClaim {
         let mut nonces = Vec::from_iter(nonces.map(|nonce| nonce as u32));
         let dropped = nonces.drain(..nonces.len().saturating_sub(STARTS_MAX)).len();
         let remembered = remembered.map(|it| (it.start, it.nonce as u32));
-        StartClaim { first: first.saturating_add(dropped as u32), nonces, remembered, trust }
+        let (first, activity) = (first.saturating_add(dropped as u32), ActivityClaim::default());
+        StartClaim { first, nonces, remembered, trust, activity }
     }
 
     /// Whether the sender knows of any start of the receiver.
@@ -80,13 +121,25 @@ impl StartClaim {
             one.lacks_start_in(other)
                 && (one.trust == ReportTrust::Checked || other.lacks_start_in(one))
         };
-        let is_merge =
-            |it: &StartClaim| [ReportTrust::Merging, ReportTrust::Merged].contains(&it.trust);
-        !is_merge(self) && !is_merge(other) && (rejects(self, other) || rejects(other, self))
+        !self.is_merge() && !other.is_merge() && (rejects(self, other) || rejects(other, self))
+    }
+
+    /// Whether this directory has been active in a clone, while another took its place in the
+    /// cluster of `other`.
+    pub(crate) fn is_clone_for(&self, other: &StartClaim) -> bool {
+        other.trust == ReportTrust::Checked
+            && !self.is_merge()
+            && self.lacks_start_in(other)
+            && self.activity.is_unknown_to(&other.activity)
+    }
+
+    fn is_merge(&self) -> bool {
+        [ReportTrust::Merging, ReportTrust::Merged].contains(&self.trust)
     }
 
     /// Appends the wire format:
-    /// `trust u8 │ first u32 │ count u8 │ { nonce u32 } … │ 0 u8, or 1 u8 · start u32 · nonce u32`.
+    /// `trust u8 │ first u32 │ count u8 │ { nonce u32 } … │ 0 u8, or 1 u8 · start u32 · nonce u32
+    /// │ last active u64 · nonce u32 │ known since u64 │ count u8 │ { nonce u32 } …`.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(self.trust as u8);
         out.put_u32(self.first);
@@ -97,6 +150,7 @@ impl StartClaim {
             out.put_u32(start);
             out.put_u32(nonce);
         }
+        self.activity.encode(out);
     }
 
     pub(crate) fn decode(at: &mut Cursor<'_>) -> Result<StartClaim, WireError> {
@@ -105,7 +159,7 @@ impl StartClaim {
         let (trust, first) = (trust.ok_or(WireError::Malformed("starts"))?, at.u32()?);
         let nonces = (0..at.u8()?).map(|_| at.u32()).collect::<Result<_, _>>()?;
         let remembered = if at.u8()? == 0 { None } else { Some((at.u32()?, at.u32()?)) };
-        Ok(StartClaim { first, nonces, remembered, trust })
+        Ok(StartClaim { first, nonces, remembered, trust, activity: ActivityClaim::decode(at)? })
     }
 }
 
@@ -145,6 +199,24 @@ pub(crate) mod tests {
     fn checked_process_does_not_believe_a_start_that_it_never_had() {
         let clone = claim(&[30, 38, 39], (2, 18), Unchecked);
         assert!(has_diverged(&claim(&[10], (1, 30), Checked), &clone));
+    }
+
+    #[test]
+    fn directory_is_a_clone_if_it_was_active_in_a_start_that_no_member_knows() {
+        let (mut copy, mut member) =
+            (claim(&[10, 18, 19], (1, 30), Unchecked), claim(&[30], (2, 11), Checked));
+        member.activity.known = vec![10, 11];
+        for (nonce, known_since, is_clone) in [(10, 0, false), (18, 0, true), (18, 6, false)] {
+            copy.activity.last_active = Some((UnixMs(5), nonce));
+            member.activity.known_since = UnixMs(known_since);
+            assert_eq!(copy.is_clone_for(&member), is_clone, "{nonce} {known_since}");
+        }
+        let mut bytes = Vec::new();
+        for claim in [copy, member] {
+            bytes.clear();
+            claim.encode(&mut bytes);
+            assert_eq!(StartClaim::decode(&mut Cursor::new(&bytes)), Ok(claim));
+        }
     }
 
     #[test]

@@ -152,10 +152,17 @@ impl HistoryClaim {
             && [self, second].iter().all(|it| it.history.unmet.contains(&receiver))
     }
 
+    /// After a later fork, the members may have lost every record of this directory's starts.
+    fn is_clone_for(&self, other: &HistoryClaim) -> bool {
+        !other.lineage.has_forked_since(&self.lineage) && self.starts.is_clone_for(&other.starts)
+    }
+
     /// Whether the two nodes must stay apart.
     pub fn is_foreign_to(&self, other: &HistoryClaim) -> bool {
         if self.history.is_shared_with(&other.history) {
-            return self.starts.has_diverged_from(&other.starts);
+            return self.starts.has_diverged_from(&other.starts)
+                || self.is_clone_for(other)
+                || other.is_clone_for(self);
         }
         let are_ids_known = self.history.is_established() && other.history.is_established();
         let is_first_meeting = self.awaits(other) && !other.expects_other_directory(self)

@@ -85,6 +85,11 @@ impl Lineage {
         self.fork >> MINOR_BITS == other.fork >> MINOR_BITS
     }
 
+    /// Whether this one has had more forks, apart from minor ones.
+    pub(crate) fn has_forked_since(&self, other: &Lineage) -> bool {
+        self.fork >> COUNT_SHIFT > other.fork >> COUNT_SHIFT
+    }
+
     /// Whether each knows a fork, but not the same one.
     pub(crate) fn is_rival_of(&self, other: &Lineage) -> bool {
         self.fork.min(other.fork) >> MINOR_BITS > 0 && !self.shares_fork_with(other)

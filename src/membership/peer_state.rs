@@ -225,7 +225,8 @@ impl PeerStateMachine {
         self.caught_up = false;
     }
 
-    fn is_suspicion_enough(&self) -> bool {
+    /// Whether other members suspect the peer too, or it has left.
+    pub fn is_suspicion_enough(&self) -> bool {
         matches!(self.suspicion, Suspicion::Confirmed | Suspicion::Left)
     }
 

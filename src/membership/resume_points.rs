@@ -23,6 +23,8 @@ use kvorum_base::id::NodeId;
 use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
+use super::divergence::ActivityClaim;
+
 /// How many points are kept for each member.
 pub(crate) const POINTS_MAX: usize = 32;
 
@@ -84,6 +86,19 @@ impl ResumePoints {
     /// Whether a start with this nonce is known.
     pub fn has_start(&self, nonce: u64) -> bool {
         self.by_node.values().flatten().any(|point| point.nonce == nonce)
+    }
+
+    /// The latest start of `node`.
+    pub fn last_of(&self, node: NodeId) -> Option<ResumePoint> {
+        self.by_node.get(&node)?.last().copied()
+    }
+
+    /// What a directory that was `last_active` then tells `peer`.
+    pub fn activity_for(&self, peer: NodeId, last_active: Option<(UnixMs, u32)>) -> ActivityClaim {
+        let points = Vec::from_iter(self.by_node.get(&peer).into_iter().flatten());
+        let known_since = if points.len() == POINTS_MAX { points[0].started_at } else { UnixMs(0) };
+        let known = points.iter().map(|point| point.nonce as u32).collect();
+        ActivityClaim { last_active, known, known_since }
     }
 
     /// Adds a peer's points. Returns the nodes of which any was new.

@@ -63,6 +63,7 @@ impl DirectoryCheck {
     pub(super) fn on_start(&self, log_end: Hlc) -> io::Result<()> {
         let (state, me) = (&self.engine.node_state, self.cluster.id());
         self.history.record_start(state, me, log_end)?;
+        self.cluster.histories.on_resume_points(self.history.points());
         if self.is_unused()? {
             let peers = self.cluster.peers().map(|peer| self.cluster.routes.node(peer));
             self.cluster.histories.begin_again(peers.collect());
@@ -272,6 +273,8 @@ impl DirectoryCheck {
             }
             // This node may now adopt watermarks that have passed a linked member's directory.
             let members = self.history.merge(state, &theirs);
+            self.cluster.histories.on_resume_points(self.history.points());
+            self.cluster.histories.record_activity();
             let members = members.into_iter().filter_map(|node| self.cluster.routes.index(node));
             for member in members.filter(|&member| member != peer) {
                 self.send(member, &Message::ResumePoints { body: &self.history.encode() });

@@ -50,6 +50,10 @@ impl ResumeHistory {
         Ok(())
     }
 
+    pub(super) fn points(&self) -> ResumePoints {
+        self.0.lock().points.clone()
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         self.0.lock().points.encode()
     }

@@ -38,6 +38,7 @@ const EXEMPTIONS: &[(&str, &str, &str)] = &[
     ("storage/load/mod.rs", "std::sync::mpsc", "it only stops the progress report"),
     ("storage/log/disk.rs", "std::fs", "it is the real disk"),
     ("storage/log/file_calls.rs", "std::fs", "it is the real disk"),
+    ("storage/node_state/birth_stamp.rs", "std::fs", "a simulated machine has its own stamp"),
     ("storage/node_state/dir_lock.rs", "std::fs", "a simulated machine needs no lock"),
     ("storage/node_state/dir_lock.rs", "std::process::id", "a simulated machine needs no lock"),
 ];

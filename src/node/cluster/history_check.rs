@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::id::NodeId;
+use kvorum_base::time::UnixMs;
 use kvorum_membership::divergence::{ReportTrust, StartClaim};
 use kvorum_membership::history::{History, HistoryClaim, HistoryStage};
 use kvorum_membership::incarnation::{IncarnationTable, StartHistory};
 use kvorum_membership::lineage::Lineage;
+use kvorum_membership::resume_points::ResumePoints;
 use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_runtime::lock::{Mutex, MutexGuard};
 use kvorum_runtime::time::Instant;
@@ -40,6 +42,10 @@ struct KnownClaims {
     lineage: Lineage,
     starts: StartHistory,
     met: IncarnationTable,
+    points: ResumePoints,
+    own_start: Option<(UnixMs, u32)>,
+    /// As it was before this start.
+    last_active: Option<(UnixMs, u32)>,
     /// How this process takes each member's report of a start that it never had.
     trust: BTreeMap<NodeId, ReportTrust>,
     /// Whether a member is merging this directory. That ends once all members are linked.
@@ -55,7 +61,8 @@ impl KnownClaims {
             true => ReportTrust::Merged,
             false => self.trust.get(&peer).copied().unwrap_or_default(),
         };
-        let starts = StartClaim::new(&self.starts, self.met.get(peer), trust);
+        let mut starts = StartClaim::new(&self.starts, self.met.get(peer), trust);
+        starts.activity = self.points.activity_for(peer, self.last_active);
         HistoryClaim {
             node: self.node,
             lineage: self.lineage,
@@ -117,6 +124,9 @@ impl HistoryCheck {
             lineage: node_state.lineage(),
             starts: node_state.starts(),
             met: node_state.peer_incarnations(),
+            points: ResumePoints::default(),
+            own_start: None,
+            last_active: node_state.directory().last_active,
             trust: BTreeMap::new(),
             is_merged: false,
             others: BTreeMap::new(),
@@ -145,6 +155,24 @@ impl HistoryCheck {
     pub(crate) fn on_peer_recorded(&self) {
         let met = self.node_state.peer_incarnations();
         self.lock().met = met;
+    }
+
+    /// Takes the members' starts after they have changed. The first call ends with this start.
+    pub(crate) fn on_resume_points(&self, points: ResumePoints) {
+        let mut claims = self.lock();
+        let own = points.last_of(claims.node).map(|it| (it.started_at, it.nonce as u32));
+        (claims.own_start, claims.points) = (claims.own_start.or(own), points);
+    }
+
+    /// Persists that the directory is active in this start. Without that, a clone is merely not
+    /// noticed. The caller holds the `link_up_lock`.
+    pub(crate) fn record_activity(&self) {
+        let start = self.lock().own_start;
+        if let Some(start) = start.filter(|&it| self.node_state.directory().last_active != Some(it))
+            && let Err(why) = self.node_state.record_activity(start)
+        {
+            debug!(%why, "cannot persist that the directory is active");
+        }
     }
 
     /// Handles a handshake. If its sender merges this directory, the others must too.

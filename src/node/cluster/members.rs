@@ -305,6 +305,11 @@ impl Cluster {
         has_changed
     }
 
+    /// Whether other members too miss `peer`, or it has said goodbye.
+    pub(super) fn is_confirmed_dead(&self, peer: MemberIndex) -> bool {
+        self.members.entries[usize::from(peer)].lock().state.is_suspicion_enough()
+    }
+
     /// Whether this node has declared `peer` dead.
     pub(crate) fn has_declared_dead(&self, peer: MemberIndex) -> bool {
         let entry = self.members.entries[usize::from(peer)].lock();

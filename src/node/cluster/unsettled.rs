@@ -234,8 +234,18 @@ impl Cluster {
         let unsettled = &self.unsettled;
         unsettled.is_under_repair.load(Ordering::Acquire)
             || unsettled.writers.is_out_of_order()
-            || unsettled.contains(vnode)
-            || self.has_unlinked_replica(vnode)
+            || self.may_miss_writes(vnode)
+    }
+
+    /// Whether another replica of `vnode` may have writes that no stream brings here.
+    pub(crate) fn may_miss_writes(&self, vnode: VnodeId) -> bool {
+        self.unsettled.contains(vnode) || self.has_unlinked_replica(vnode)
+    }
+
+    /// Whether a replica in this node's quorums has no link to it, although others may hear it.
+    pub(crate) fn may_have_second_coordinator(&self, vnode: VnodeId) -> bool {
+        let mut replicas = self.routes.replicas(vnode).iter();
+        replicas.any(|&it| !self.routes.reachability(it).is_linked() && !self.is_confirmed_dead(it))
     }
 
     /// Whether a replica of `vnode` has no link to this node. It may still coordinate for the others,

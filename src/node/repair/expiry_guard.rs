@@ -280,7 +280,7 @@ impl ExpiryGuard {
     pub(crate) fn may_miss_ttl_changes(&self) -> bool {
         let (cluster, now) = (&self.cluster, clock::now());
         let is_in_doubt = |&vnode: &VnodeId| {
-            (cluster.has_unlinked_replica(vnode) || cluster.unsettled.contains(vnode))
+            cluster.may_miss_writes(vnode)
                 && cluster.routes.is_serving(vnode, cluster.routes.me())
                 && !self.executor.groups.contains(vnode)
         };

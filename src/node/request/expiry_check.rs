@@ -4,6 +4,9 @@
 //! A write removes what has expired of its key, on all replicas. W of them have an acknowledged
 //! extension, so N−W+1 include one. At level `quorum`, every write has such a round anyway.
 //!
+//! APPEND, RENAME and others write the TTL that they see again. So while a replica is cut off from only
+//! some nodes, and may coordinate too, any TTL is checked.
+//!
 //! ```text
 //!  write ─► a replica is unlinked, or the vnode unsettled? ─► a TTL has elapsed? ─► parked
 //!                                                                                     │
@@ -24,13 +27,16 @@ use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_storage::store::cold_read::ReadMode;
-use kvorum_storage::store::held_expiry::elapsed_ttl_of;
+use kvorum_storage::store::held_expiry::{elapsed_ttl_of, has_ttl};
 use kvorum_storage::store::overflow::fetch::fetch_key;
 
 use super::quorum::QuorumCoordinator;
 
 pub(super) const UNCHECKED_ERROR: &str =
     "TRYAGAIN too few replicas confirmed in time that the key has expired, nothing was done";
+
+/// A time that only the first check of a write has not covered.
+const LONG_AGO: UnixMs = UnixMs(1);
 
 /// The checks of one parked write.
 #[derive(Debug, Default)]
@@ -125,7 +131,8 @@ pub(super) fn may_have_expired(
     elapsed_ttl(coordinator, key, now, ReadMode::CachedOnly).is_some()
 }
 
-/// A key that cannot be read in this `mode` counts as having expired long ago.
+/// A key that cannot be read in this `mode` counts as having expired long ago. So does any with a TTL
+/// that a second coordinator may have changed.
 fn elapsed_ttl(
     coordinator: &QuorumCoordinator,
     (vnode, key): (VnodeId, &[u8]),
@@ -135,7 +142,18 @@ fn elapsed_ttl(
     let store = &coordinator.engine.store;
     match fetch_key(store, vnode, key, mode) {
         // A write whose key is busy is parked, and then checked.
-        Ok(()) => store.read_unless_busy(vnode, now, || None, |keys| elapsed_ttl_of(keys, key)),
+        Ok(()) => {
+            let is_split = coordinator.cluster.may_have_second_coordinator(vnode);
+            store.read_unless_busy(
+                vnode,
+                now,
+                || None,
+                |keys| {
+                    elapsed_ttl_of(keys, key)
+                        .or_else(|| (is_split && has_ttl(keys, key)).then_some(LONG_AGO))
+                },
+            )
+        }
         Err(_) => Some(UnixMs(0)),
     }
 }
@@ -145,8 +163,7 @@ fn may_miss_extension(coordinator: &QuorumCoordinator, task: VnodeRequest<'_, '_
     let (QuorumCoordinator { cluster, engine, .. }, VnodeRequest { request, vnode }) =
         (coordinator, task);
     request.writes()
-        && (cluster.has_unlinked_replica(vnode)
-            || engine.any_vnode(request, vnode, |vnode| cluster.unsettled.contains(vnode)))
+        && engine.any_vnode(request, vnode, |vnode| cluster.may_miss_writes(vnode))
         && !cluster.quorum_for(request).is_strict()
         && cluster.routes.is_serving(vnode, cluster.routes.me())
 }

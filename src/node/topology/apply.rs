@@ -226,6 +226,7 @@ impl TopologyService {
             .node_state
             .persist_topology(&topology, &new)
             .map_err(ApplyTopologyError::Persist)?;
+        self.cluster.histories.record_activity();
         for peer in self.cluster.departing_peers(&topology) {
             self.replication.remove_peer(peer);
         }

@@ -112,6 +112,23 @@ fn persist_behind_cut_link(cluster: &Cluster, keys: &[&str]) {
 }
 
 #[test]
+fn write_that_keeps_a_ttl_restores_none_that_another_coordinator_has_removed() {
+    simulate(|| {
+        let writes = ["APPEND a:# x", "SET b:# x KEEPTTL", "SETRANGE c:# 0 x", "RENAME d:# e:#"];
+        let (cluster, kinds) = (&start(3, EVENTUAL, ""), ["a", "b", "c", "d"]);
+        kinds.iter().for_each(|it| run_each(cluster, 1, 0..KEYS, &format!("SET {it}:# v EX 900")));
+        persist_behind_cut_link(cluster, &kinds);
+        writes.iter().for_each(|words| run_each(cluster, 1, 0..KEYS, words));
+        cluster.heal();
+        settle();
+        await_equal(cluster);
+        for kind in ["a", "b", "c", "e"] {
+            assert_eq!(run(cluster, 3, &format!("TTL {kind}:0")), Value::Integer(-1), "{kind}");
+        }
+    });
+}
+
+#[test]
 fn write_to_a_key_that_looks_expired_keeps_what_another_coordinator_has_extended() {
     const KINDS: [&str; 4] = ["plain", "multi", "script", "pipeline"];
     simulate(|| {

@@ -197,6 +197,36 @@ fn member_on_the_directory_of_a_clone_stays_apart_until_it_is_merged() {
     });
 }
 
+/// n1 is not in the clone, so no directory remembers a start that it never had.
+#[test]
+fn directory_of_a_clone_of_some_nodes_stays_apart() {
+    simulate(|| {
+        for cloned_nodes in [&[2, 3][..], &[3]] {
+            let cluster = &mut start(3, EVENTUAL, "");
+            write_real_data(cluster);
+            let own = stop_all(cluster);
+            cloned_nodes.iter().for_each(|&node| cluster.launch(node));
+            settle();
+            if cloned_nodes == [3] {
+                let (status, text) =
+                    cluster.tool(3, &["cluster", "abandon", "n1", "n2", "--forever"]);
+                assert!(status.success(), "{text}");
+            }
+            run(cluster, 3, "MSET key test other test");
+            cloned_nodes.iter().for_each(|&node| assert!(cluster.terminate(node).success()));
+            let cloned = cluster.back_up(3);
+            (1..=3).for_each(|node| cluster.restore(node, &own[node - 1]));
+            (1..=3).for_each(|node| cluster.launch(node));
+            settle();
+            assert!(cluster.terminate(3).success());
+            cluster.restore(3, &cloned);
+            cluster.launch(3);
+            (0..2).for_each(|_| settle());
+            [1, 2].into_iter().for_each(|node| assert_unchanged(cluster, node));
+        }
+    });
+}
+
 /// No node has restarted since the snapshots, so n3 knows every start that its peers remember.
 #[test]
 fn running_nodes_do_not_believe_a_clone_that_they_are_older_copies() {

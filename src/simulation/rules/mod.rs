@@ -11,6 +11,7 @@ mod disk_stalls;
 mod early_replies;
 mod expiry_deletes;
 mod failover;
+mod flushes;
 mod foreign_directories;
 mod hints;
 mod keys_on_disk;

@@ -23,13 +23,13 @@ const EU: [usize; 3] = [1, 2, 3];
 const US: [usize; 3] = [4, 5, 6];
 
 /// A command on all keys, each followed by `value`. Long names take their time on a slow link.
-fn on_keys(name: &str, value: &str) -> String {
+pub(super) fn on_keys(name: &str, value: &str) -> String {
     let pairs = (0..KEYS).map(|nth| format!(" {nth:0500} {value}").trim_end().to_owned());
     name.to_owned() + &pairs.collect::<String>()
 }
 
 /// The value that all keys have in the reply of an MGET.
-fn common_value(reply: Value) -> Value {
+pub(super) fn common_value(reply: Value) -> Value {
     let Value::Array(mut values) = reply else { panic!("{reply:?}") };
     assert_eq!(values.len(), KEYS);
     values.dedup();
@@ -37,13 +37,13 @@ fn common_value(reply: Value) -> Value {
     values.remove(0)
 }
 
-fn read_only_client(cluster: &Cluster, node: usize) -> Client {
+pub(super) fn read_only_client(cluster: &Cluster, node: usize) -> Client {
     let mut reader = cluster.client(node);
     assert_eq!(reader.run("READONLY").expect("a reply"), Value::ok());
     reader
 }
 
-fn read_all(reader: &mut Client) -> Value {
+pub(super) fn read_all(reader: &mut Client) -> Value {
     reader.run(&on_keys("MGET", "")).expect("a reply")
 }
 
@@ -60,7 +60,7 @@ fn await_value(value: &str, mut read: impl FnMut() -> Value) {
     }
 }
 
-fn await_whole(reader: &mut Client, value: &str) {
+pub(super) fn await_whole(reader: &mut Client, value: &str) {
     await_value(value, || read_all(reader));
 }
 
@@ -154,36 +154,6 @@ fn mget_at_a_lagging_replica_sees_no_part_of_an_mset() {
             let forwarded = cluster.client(3).info("quorum", "forwarded").expect("INFO");
             assert!(forwarded.parse::<usize>().unwrap() >= seen.len(), "n3 reads by itself");
         });
-    });
-}
-
-#[test]
-fn lagging_replica_shows_no_part_of_a_flush() {
-    simulate(|| {
-        for (flush, repairs) in [("FLUSHALL", false), ("FLUSHDB", false), ("FLUSHALL", true)] {
-            let cluster = &mut start(3, EVENTUAL, "");
-            let mut reader = read_only_client(cluster, 3);
-            run(cluster, 1, &on_keys("MSET", "1"));
-            await_whole(&mut reader, "1");
-            cluster.throttle(3, 1_000);
-            run(
-                cluster,
-                1,
-                &format!("SET ballast {}", random_text(if repairs { 5_000 } else { 1 })),
-            );
-            run(cluster, 1, flush);
-            if repairs {
-                cluster.client(2).send(&["KV.REPAIR", "ALL"]).expect("a connection");
-            }
-            until("the flush", WITHIN, || match common_value(read_all(&mut reader)) {
-                Value::Nil => Ok(()),
-                value => Err(format!("{value:?}")),
-            });
-            cluster.throttle(3, 0);
-            cluster.kill(3);
-            cluster.restart(3);
-            await_equal(cluster);
-        }
     });
 }
 

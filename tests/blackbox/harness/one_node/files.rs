@@ -292,7 +292,10 @@ fn partial_cluster(trial: &mut Trial<'_>) -> Result<(), String> {
 
 /// The victim first runs on its own directory, as all nodes do after they were copied.
 fn cloned_cluster(trial: &mut Trial<'_>) -> Result<(), String> {
-    let own = run_other_cluster(trial, &trial.nodes.ids(), true)?;
+    // At higher levels, a clone of some nodes would wait for the others.
+    let is_partial = trial.setup.level == "eventual" && trial.setup.nodes == 3 && trial.rng.bool();
+    let ids = if is_partial { vec![trial.victim, trial.witness()] } else { trial.nodes.ids() };
+    let own = run_other_cluster(trial, &ids, true)?;
     let foreign = swap_dir(trial, trial.victim, own);
     trial.start(trial.victim)?;
     trial.converge()?;
