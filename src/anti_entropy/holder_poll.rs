@@ -28,8 +28,6 @@ pub enum Vote {
     Abstains,
     /// It has the value.
     Holds,
-    /// It has the value, but runs on a directory that may be a snapshot from before the delete.
-    HoldsUnchecked,
     /// It knows the value's write, and lacks the value.
     Omits,
     /// The same, and it has purged deletes that not all replicas have.
@@ -46,7 +44,7 @@ impl Vote {
     /// The vote with this code. One of a later release counts as an abstention.
     pub fn from_code(code: u8) -> Vote {
         use Vote::*;
-        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Dropped, Keeps];
+        let all = [Abstains, Holds, Omits, OmitsEarly, Flushed, Dropped, Keeps];
         all.get(usize::from(code)).copied().unwrap_or(Abstains)
     }
 }
@@ -144,11 +142,8 @@ impl HolderPoll {
     pub fn verdict(&self, electorate: &Electorate) -> Verdict {
         let is_early =
             self.may_purge_early || self.votes.iter().any(|(_, it)| *it == Vote::OmitsEarly);
-        let holds = |node: NodeId| match self.vote_of(node) {
-            Some(Vote::Holds | Vote::Dropped | Vote::Keeps) => true,
-            Some(Vote::HoldsUnchecked) => !is_early,
-            _ => false,
-        };
+        let holds =
+            |node| matches!(self.vote_of(node), Some(Vote::Holds | Vote::Dropped | Vote::Keeps));
         let is_covered = |(members, needed): &(Vec<NodeId>, usize)| {
             members.iter().filter(|&&node| holds(node)).count() >= *needed
         };
@@ -210,7 +205,7 @@ mod tests {
     fn holder_that_may_have_missed_a_delete_does_not_wait() {
         let electorate = Electorate { groups: vec![([1, 2, 3].map(NodeId).into(), 2)] };
         let mut poll = HolderPoll::new(NodeId(1), false, KnownDeletes::None);
-        poll.on_vote(NodeId(2), HoldsUnchecked);
+        poll.on_vote(NodeId(2), Holds);
         assert_eq!(poll.verdict(&electorate), Undecided);
     }
 
@@ -235,14 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn possible_snapshot_counts_only_against_a_common_watermark() {
-        assert_eq!(verdict(3, &[OmitsEarly, Holds, HoldsUnchecked]), Undecided);
-        assert_eq!(verdict(3, &[Omits, HoldsUnchecked, HoldsUnchecked]), Lost);
+    fn lacker_suspects_a_loss_only_if_a_holder_has_all_purged_deletes() {
+        assert_eq!(verdict(3, &[OmitsEarly, Keeps, Abstains]), Suspect);
+        assert_eq!(verdict(3, &[OmitsEarly, Holds, Abstains]), Undecided);
+        assert_eq!(verdict(3, &[OmitsEarly, Keeps, Omits]), Deleted);
     }
 
     #[test]
     fn votes_keep_their_codes() {
-        let all = [Abstains, Holds, HoldsUnchecked, Omits, OmitsEarly, Flushed, Dropped, Abstains];
+        let all = [Abstains, Holds, Omits, OmitsEarly, Flushed, Dropped, Keeps, Abstains];
         assert_eq!([0, 1, 2, 3, 4, 5, 6, 7].map(Vote::from_code), all);
         assert!(all.into_iter().all(|vote| Vote::from_code(vote as u8) == vote));
     }

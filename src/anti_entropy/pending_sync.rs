@@ -17,8 +17,8 @@
 //!                             so exchanges with those become pending
 //! ```
 //!
-//! A returning node is not quorum-eligible until it has met a peer and no vnode is unsettled. A
-//! node that lost data is not eligible until its peers have restored it ([`super::recovery`]).
+//! A returning node is not quorum-eligible until it has met a peer and no vnode is unsettled, or it
+//! is [needed](partial_repair). A node that lost data is not eligible until its peers have restored it ([`super::recovery`]).
 //!
 //! Invariants: an exchange settles only what was pending when it began, and restores only what was
 //! lost before that. Pending exchanges with a dead peer are kept, but nothing waits for them. One is
@@ -270,6 +270,8 @@ pub struct PendingSync {
     /// Whether the node was offline and has not yet synced with the reachable peers.
     is_returning: bool,
     is_far_behind: bool,
+    /// Since when the quorums have needed this node, until it has caught up after its return.
+    needed_since: Option<MonotonicMs>,
     remote_repair: RemoteRepair,
     has_met_no_peer: bool,
     /// Whether a peer has checked, since the start, that the data directory is not an older copy.
@@ -317,6 +319,7 @@ impl PendingSync {
             recovery,
             is_returning: false,
             is_far_behind: false,
+            needed_since: None,
             remote_repair: RemoteRepair::Idle,
             has_met_no_peer: false,
             is_directory_verified: false,
@@ -399,6 +402,7 @@ impl PendingSync {
         }
         self.recovery.on_tick(now);
         self.poll_start_comparison(now, out);
+        self.poll_needed_return(now, out);
         self.poll_left_backlogs();
         self.poll_remote_repair(out);
         self.check_eligibility(out);
@@ -836,12 +840,7 @@ impl PendingSync {
             matches!(state.stream, StreamState::Disconnected | StreamState::CatchingUp)
         };
         let is_blocked = self.wal_unwritable && !self.peers.values().any(is_awaited);
-        if self.is_returning
-            && self.handshakes_done
-            && !self.has_met_no_peer
-            && self.ineligible_until.is_none()
-            && (self.is_settled() || is_blocked)
-        {
+        if self.is_returning && self.may_end_return() && (self.is_settled() || is_blocked) {
             self.is_returning = false;
         }
         let is_eligible = self.is_quorum_eligible();

@@ -13,7 +13,9 @@
 //! Neither holds while only one of the two nodes has lost or changed its directory.
 //!
 //! A clone of only some nodes may remember no such start. But its directory has been *active*, by a
-//! link or a change of the topology, in a start that no member knows. An older copy has not.
+//! link or a change of the topology, in a start that no member knows. An older copy has not. And where
+//! a report could mean a clone as well as a return to snapshots, the side that runs on a copy of the
+//! files is the clone.
 //!
 //! Invariant: both ends of a link reach the same verdict from the same claims.
 
@@ -44,6 +46,8 @@ pub enum ReportTrust {
 pub struct ActivityClaim {
     /// The time and the nonce of the last start before this one in which the sender was active.
     pub last_active: Option<(UnixMs, u32)>,
+    /// The same for the last start, including this one, that found the directory to be a copy.
+    pub last_copied: Option<(UnixMs, u32)>,
     /// The nonces of the receiver's [starts](super::resume_points) that the sender knows.
     pub known: Vec<u32>,
     /// It may have forgotten those before this time.
@@ -51,25 +55,27 @@ pub struct ActivityClaim {
 }
 
 impl ActivityClaim {
-    fn is_unknown_to(&self, other: &ActivityClaim) -> bool {
-        self.last_active
-            .is_some_and(|(at, nonce)| at >= other.known_since && !other.known.contains(&nonce))
+    /// Whether the sender has missed this start of the receiver.
+    fn has_missed(&self, start: Option<(UnixMs, u32)>) -> bool {
+        start.is_some_and(|(at, nonce)| at >= self.known_since && !self.known.contains(&nonce))
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let (at, nonce) = self.last_active.unwrap_or_default();
-        out.put_u64(at.0);
-        out.put_u32(nonce);
+        for (at, nonce) in [self.last_active, self.last_copied].map(Option::unwrap_or_default) {
+            out.put_u64(at.0);
+            out.put_u32(nonce);
+        }
         out.put_u64(self.known_since.0);
         out.put_u8(self.known.len() as u8);
         self.known.iter().for_each(|&nonce| out.put_u32(nonce));
     }
 
     fn decode(at: &mut Cursor<'_>) -> Result<ActivityClaim, WireError> {
-        let last_active = Some((UnixMs(at.u64()?), at.u32()?)).filter(|(at, _)| at.0 > 0);
+        let mut start = || Ok(Some((UnixMs(at.u64()?), at.u32()?)).filter(|(at, _)| at.0 > 0));
+        let (last_active, last_copied) = (start()?, start()?);
         let known_since = UnixMs(at.u64()?);
         let known = (0..at.u8()?).map(|_| at.u32()).collect::<Result<_, _>>()?;
-        Ok(ActivityClaim { last_active, known, known_since })
+        Ok(ActivityClaim { last_active, last_copied, known, known_since })
     }
 }
 
@@ -124,13 +130,18 @@ impl StartClaim {
         !self.is_merge() && !other.is_merge() && (rejects(self, other) || rejects(other, self))
     }
 
-    /// Whether this directory has been active in a clone, while another took its place in the
-    /// cluster of `other`.
+    /// Whether this directory has been active in a clone of the cluster of `other`.
     pub(crate) fn is_clone_for(&self, other: &StartClaim) -> bool {
-        other.trust == ReportTrust::Checked
+        let (own, theirs) = (&self.activity, &other.activity);
+        let was_replaced = other.trust == ReportTrust::Checked && self.lacks_start_in(other);
+        let is_only_copy = self.trust == ReportTrust::Unchecked
+            && other.lacks_start_in(self)
+            && theirs.has_missed(own.last_copied)
+            && !own.has_missed(theirs.last_copied);
+        (was_replaced || is_only_copy)
+            && theirs.has_missed(own.last_active)
             && !self.is_merge()
-            && self.lacks_start_in(other)
-            && self.activity.is_unknown_to(&other.activity)
+            && !other.is_merge()
     }
 
     fn is_merge(&self) -> bool {
@@ -139,7 +150,7 @@ impl StartClaim {
 
     /// Appends the wire format:
     /// `trust u8 │ first u32 │ count u8 │ { nonce u32 } … │ 0 u8, or 1 u8 · start u32 · nonce u32
-    /// │ last active u64 · nonce u32 │ known since u64 │ count u8 │ { nonce u32 } …`.
+    /// │ { time u64 · nonce u32 } twice │ known since u64 │ count u8 │ { nonce u32 } …`.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(self.trust as u8);
         out.put_u32(self.first);

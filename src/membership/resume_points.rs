@@ -88,17 +88,18 @@ impl ResumePoints {
         self.by_node.values().flatten().any(|point| point.nonce == nonce)
     }
 
-    /// The latest start of `node`.
-    pub fn last_of(&self, node: NodeId) -> Option<ResumePoint> {
-        self.by_node.get(&node)?.last().copied()
+    /// The time of the start of `node` with this nonce, and the nonce's random half.
+    pub fn start_of(&self, node: NodeId, nonce: u32) -> Option<(UnixMs, u32)> {
+        let point = self.by_node.get(&node)?.iter().find(|point| point.nonce as u32 == nonce)?;
+        Some((point.started_at, nonce))
     }
 
-    /// What a directory that was `last_active` then tells `peer`.
-    pub fn activity_for(&self, peer: NodeId, last_active: Option<(UnixMs, u32)>) -> ActivityClaim {
+    /// What this directory tells `peer` about the starts of that node.
+    pub fn activity_for(&self, peer: NodeId) -> ActivityClaim {
         let points = Vec::from_iter(self.by_node.get(&peer).into_iter().flatten());
         let known_since = if points.len() == POINTS_MAX { points[0].started_at } else { UnixMs(0) };
         let known = points.iter().map(|point| point.nonce as u32).collect();
-        ActivityClaim { last_active, known, known_since }
+        ActivityClaim { known, known_since, ..ActivityClaim::default() }
     }
 
     /// Adds a peer's points. Returns the nodes of which any was new.

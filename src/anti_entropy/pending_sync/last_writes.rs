@@ -116,11 +116,13 @@ impl PendingSync {
                 let others = self.local_replicas(vnode).filter(|&peer| peer != lost || is_back);
                 others.filter_map(|peer| self.peers.get(&peer))
             };
+            // A node that was away has coordinated nothing that its clients could overtake.
+            let has_own_writes =
+                |state: &PeerSync| state.delivered_at.is_some() || self.needed_since.is_some();
             let only_forwards = self.is_returning && is_remote
                 || self.is_behind()
                     && !self.moving.contains_key(&vnode)
-                    && replicas()
-                        .any(|state| state.can_coordinate() && state.delivered_at.is_some());
+                    && replicas().any(|state| state.can_coordinate() && has_own_writes(state));
             !only_forwards
                 && replicas().filter(|state| is_source(state)).any(|state| {
                     state.unsettling.contains_key(&vnode) && !has_last_writes(state)

@@ -10,13 +10,21 @@
 //! unacknowledged one is resent whole before any entry. So an absent minority stops no transaction.
 //!
 //! A node that has missed a dropped backlog is *far behind* until it is settled and repaired. It
-//! stays in the quorums, but coordinates only what no other replica can.
+//! stays in the quorums, but coordinates only what no other replica can. A returning node becomes far
+//! behind too if another replica fails: it has every write that it has acknowledged, which is all that
+//! a quorum needs, and quorum rounds repair the keys that clients ask for.
 
 use std::collections::BTreeSet;
 
 use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::time::MonotonicMs;
 
-use super::{Effect, PeerSync, PendingSync, SyncSeq, schedule_exchange, schedule_sync};
+use super::{
+    Effect, PeerSync, PendingSync, StreamState, SyncSeq, schedule_exchange, schedule_sync,
+};
+
+/// A returning node that is needed first tries for this long to finish its exchanges.
+const NEEDED_WAIT_MS: u64 = 1_000;
 
 /// What a node tells its peers about its worth as a source of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -217,6 +225,33 @@ impl PendingSync {
     /// Whether this node is [far behind](self).
     pub fn is_far_behind(&self) -> bool {
         self.is_far_behind
+    }
+
+    /// Whether this node is returning, a neighbour is dead, and another can coordinate.
+    fn is_needed(&self) -> bool {
+        let remote = &self.quorums.remote.peers;
+        let local = || self.peers.iter().filter(|(it, _)| !remote.contains_key(it)).map(|it| it.1);
+        let is_dead = |state: &PeerSync| matches!(state.stream, StreamState::DeclaredDead { .. });
+        self.is_returning
+            && self.may_end_return()
+            && self.recovery.is_eligible()
+            && !self.wal_unwritable
+            && local().any(is_dead)
+            && local().any(PeerSync::can_coordinate)
+            && local().all(|state| is_dead(state) || state.stream == StreamState::CaughtUp)
+            && !self.other_replicas.keys().any(|&vnode| self.waits_for_other_regions(vnode))
+    }
+
+    /// Lets a returning node that is needed count in quorums during its repair.
+    pub(super) fn poll_needed_return(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        if self.is_far_behind && !self.is_returning {
+            return;
+        }
+        self.needed_since = self.is_needed().then(|| self.needed_since.unwrap_or(now));
+        if self.needed_since.is_some_and(|since| now.since(since) >= NEEDED_WAIT_MS) {
+            (self.is_returning, self.is_far_behind) = (false, true);
+            out.push(Effect::FarBehindChanged);
+        }
     }
 
     /// Only a peer that has served meanwhile puts a node behind, so a sole coordinator never yields.

@@ -69,6 +69,11 @@ impl PendingSync {
         self.check_eligibility(out);
     }
 
+    /// Whether this node knows which peers run, and they have had time to check it.
+    pub(super) fn may_end_return(&self) -> bool {
+        self.handshakes_done && !self.has_met_no_peer && self.ineligible_until.is_none()
+    }
+
     /// Schedules exchanges with the replicas in this node's quorums, after a start.
     fn schedule_start_comparison(&mut self) {
         for vnode in Vec::from_iter(self.other_replicas.keys().copied()) {

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::id::NodeId;
-use kvorum_base::time::UnixMs;
-use kvorum_membership::divergence::{ReportTrust, StartClaim};
+use kvorum_membership::divergence::{ActivityClaim, ReportTrust, StartClaim};
 use kvorum_membership::history::{History, HistoryClaim, HistoryStage};
 use kvorum_membership::incarnation::{IncarnationTable, StartHistory};
 use kvorum_membership::lineage::Lineage;
@@ -43,9 +42,11 @@ struct KnownClaims {
     starts: StartHistory,
     met: IncarnationTable,
     points: ResumePoints,
-    own_start: Option<(UnixMs, u32)>,
-    /// As it was before this start.
-    last_active: Option<(UnixMs, u32)>,
+    /// The nonce with which this process has started.
+    own_start: u32,
+    /// As they were at that time.
+    last_active: Option<u32>,
+    last_copied: Option<u32>,
     /// How this process takes each member's report of a start that it never had.
     trust: BTreeMap<NodeId, ReportTrust>,
     /// Whether a member is merging this directory. That ends once all members are linked.
@@ -62,7 +63,10 @@ impl KnownClaims {
             false => self.trust.get(&peer).copied().unwrap_or_default(),
         };
         let mut starts = StartClaim::new(&self.starts, self.met.get(peer), trust);
-        starts.activity = self.points.activity_for(peer, self.last_active);
+        let [last_active, last_copied] = [self.last_active, self.last_copied]
+            .map(|nonce| self.points.start_of(self.node, nonce?));
+        starts.activity =
+            ActivityClaim { last_active, last_copied, ..self.points.activity_for(peer) };
         HistoryClaim {
             node: self.node,
             lineage: self.lineage,
@@ -125,7 +129,8 @@ impl HistoryCheck {
             starts: node_state.starts(),
             met: node_state.peer_incarnations(),
             points: ResumePoints::default(),
-            own_start: None,
+            own_start: node_state.incarnation().nonce as u32,
+            last_copied: node_state.directory().last_copied,
             last_active: node_state.directory().last_active,
             trust: BTreeMap::new(),
             is_merged: false,
@@ -157,18 +162,16 @@ impl HistoryCheck {
         self.lock().met = met;
     }
 
-    /// Takes the members' starts after they have changed. The first call ends with this start.
+    /// Takes the members' starts after they have changed.
     pub(crate) fn on_resume_points(&self, points: ResumePoints) {
-        let mut claims = self.lock();
-        let own = points.last_of(claims.node).map(|it| (it.started_at, it.nonce as u32));
-        (claims.own_start, claims.points) = (claims.own_start.or(own), points);
+        self.lock().points = points;
     }
 
     /// Persists that the directory is active in this start. Without that, a clone is merely not
     /// noticed. The caller holds the `link_up_lock`.
     pub(crate) fn record_activity(&self) {
         let start = self.lock().own_start;
-        if let Some(start) = start.filter(|&it| self.node_state.directory().last_active != Some(it))
+        if self.node_state.directory().last_active != Some(start)
             && let Err(why) = self.node_state.record_activity(start)
         {
             debug!(%why, "cannot persist that the directory is active");

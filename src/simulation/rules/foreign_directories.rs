@@ -197,6 +197,23 @@ fn member_on_the_directory_of_a_clone_stays_apart_until_it_is_merged() {
     });
 }
 
+/// n1 and n2 know no start of n3 after the copy.
+#[test]
+fn copied_clone_stays_apart_from_nodes_that_have_just_started() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        write_real_data(cluster);
+        stop_all(cluster);
+        let own = [1, 2, 3].map(|node| cluster.swap_dir_for_copy(node));
+        (1..=3).for_each(|node| cluster.launch(node));
+        run(cluster, 1, "MSET key test other test");
+        stop_all(cluster);
+        [1, 2].into_iter().zip(own).for_each(|(node, dir)| cluster.put_dir(node, dir));
+        (1..=3).for_each(|node| cluster.launch(node));
+        assert_third_stays_apart(cluster);
+    });
+}
+
 /// n1 is not in the clone, so no directory remembers a start that it never had.
 #[test]
 fn directory_of_a_clone_of_some_nodes_stays_apart() {

@@ -298,21 +298,28 @@ fn holder_whose_watermark_lags_waits_for_the_third_replica() {
 /// n2 stops first, so it may have missed the deletes that the others have purged without it.
 #[test]
 fn values_that_were_dropped_without_the_third_replica_return_with_it() {
-    simulate(|| {
-        let cluster = &mut start(3, EVENTUAL, "");
-        write_values(cluster);
-        raise_watermarks(cluster, 1);
-        assert!(cluster.terminate(2).success());
-        (0..2).for_each(|_| raise_watermarks(cluster, 1));
-        assert!(cluster.terminate(3).success());
-        restart_without(cluster, 1, "lost");
-        cluster.launch(2);
-        settle();
-        assert!(counter(cluster, 2, "set_aside_keys") >= FILLERS);
-        cluster.launch(3);
-        assert_values(cluster, 3);
-        assert_eq!(counter(cluster, 2, "silent_losses"), 0);
-    });
+    simulate(|| assert_drops_are_undone(|it, node| assert!(it.terminate(node).success())));
+}
+
+#[test]
+fn replicas_that_have_crashed_count_as_holders() {
+    simulate(|| assert_drops_are_undone(|it, node| it.kill(node)));
+}
+
+fn assert_drops_are_undone(stop: fn(&mut Cluster, usize)) {
+    let cluster = &mut start(3, EVENTUAL, "");
+    write_values(cluster);
+    raise_watermarks(cluster, 1);
+    stop(cluster, 2);
+    (0..2).for_each(|_| raise_watermarks(cluster, 1));
+    stop(cluster, 3);
+    restart_without(cluster, 1, "lost");
+    cluster.launch(2);
+    settle();
+    assert!(counter(cluster, 2, "set_aside_keys") >= FILLERS);
+    cluster.launch(3);
+    assert_values(cluster, 3);
+    assert_eq!(counter(cluster, 2, "silent_losses"), 0);
 }
 
 /// n4 loses records while n6 is away, so its region has too few holders, and the others drop them.

@@ -9,8 +9,8 @@ use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
 
 use super::{
-    EVENTUAL, QUORUM, ROUND_TRIP, assert_never_wrong, await_equal, drop_backlogs, fill_vnodes, run,
-    run_each, settle, slow_down_links, start, try_run,
+    EVENTUAL, QUORUM, ROUND_TRIP, assert_never_wrong, await_equal, drop_backlogs, fill_vnodes,
+    random_text, run, run_each, settle, slow_down_links, start, try_run,
 };
 
 #[test]
@@ -235,6 +235,30 @@ fn reads_of_all_keys_at_a_lagging_replica_see_acknowledged_writes() {
             thread::sleep(Duration::from_millis(10));
             cluster.heal();
             assert_eq!(reader.receive().unwrap(), run(cluster, 1, words));
+        }
+    });
+}
+
+/// The repair of n3 takes about half a minute.
+#[test]
+fn replica_that_is_far_behind_counts_when_another_fails() {
+    simulate(|| {
+        for (contract, failing) in [(EVENTUAL, 1), (QUORUM, 1), (QUORUM, 2)] {
+            let cluster = &mut start(3, contract, "--stream-backlog-age 1");
+            cluster.kill(3);
+            settle();
+            run_each(cluster, 1, 0..600, &format!("SET page:# {}", random_text(100_000)));
+            settle();
+            cluster.throttle(3, 2_000_000);
+            cluster.launch(3);
+            thread::sleep(Duration::from_secs(3));
+            cluster.kill(failing);
+            let began = Instant::now();
+            assert_eq!(run(cluster, 3 - failing, "SET key 1"), Value::ok());
+            assert_eq!(run(cluster, 3, "STRLEN page:599"), Value::Integer(100_000));
+            assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+            cluster.launch(failing);
+            await_equal(cluster);
         }
     });
 }

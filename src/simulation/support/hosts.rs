@@ -192,6 +192,13 @@ impl Cluster {
         self.hosts.testbed.copy_dir(node)
     }
 
+    /// Gives a stopped node such a copy, and returns the original.
+    pub(crate) fn swap_dir_for_copy(&self, node: usize) -> SavedDir {
+        let (copy, original) = (self.copy_dir(node), self.hosts.testbed.take_dir(node));
+        self.put_dir(node, copy);
+        original
+    }
+
     pub(crate) fn put_dir(&self, node: usize, saved: SavedDir) {
         assert!(!self.is_started(node), "n{node} still runs");
         self.hosts.testbed.put_dir(node, saved);

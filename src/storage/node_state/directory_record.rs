@@ -8,7 +8,8 @@
 //! bounds yes                   the logs keep their [bounds](crate::log::bounds)
 //! epoch 7                      the file `topology` has at least this epoch
 //! files met group              those of these files that were seen
-//! active 1a2b3c4d5e6 9fd310b2   time and nonce of the last [active](kvorum_membership::divergence) start
+//! active 9fd310b2              the nonce of its last [active](kvorum_membership::divergence) start
+//! copied 10b29fd3              that of the last start that found it to be a copy
 //! born 1835021-1799…           its [stamp](super::birth_stamp), which differs in a copy
 //! mount 2                      how many starts have found that its page cache may have been lost
 //! ```
@@ -21,7 +22,6 @@ use std::io;
 use std::path::Path;
 
 use kvorum_base::id::NodeId;
-use kvorum_base::time::UnixMs;
 use kvorum_membership::history::{History, HistoryStage};
 use kvorum_runtime::host;
 
@@ -43,8 +43,10 @@ pub struct DirectoryRecord {
     pub(crate) topology_epoch: u64,
     /// The names of the metadata files that it has had.
     pub(crate) files: BTreeSet<String>,
-    /// The time and the nonce of the last start in which it had a link or changed its topology.
-    pub last_active: Option<(UnixMs, u32)>,
+    /// The nonce of the last start in which it had a link or changed its topology.
+    pub last_active: Option<u32>,
+    /// That of the last start that found it to be a copy.
+    pub last_copied: Option<u32>,
     /// The stamp that the last start has given it.
     pub(crate) birth_stamp: Option<String>,
     /// How often it may have been mounted again; `None` if the last start has not marked the cache.
@@ -70,8 +72,8 @@ impl DirectoryRecord {
         text += &line("bounds", self.has_bounds.then_some("yes"));
         text += &line("epoch", Some(self.topology_epoch).filter(|epoch| *epoch > 0));
         text += &line("files", &self.files);
-        text +=
-            &line("active", self.last_active.map(|(at, nonce)| format!("{:x} {nonce:x}", at.0)));
+        text += &line("active", self.last_active.map(|nonce| format!("{nonce:x}")));
+        text += &line("copied", self.last_copied.map(|nonce| format!("{nonce:x}")));
         text += &line("born", &self.birth_stamp);
         text + &line("mount", self.mount)
     }
@@ -90,13 +92,10 @@ impl DirectoryRecord {
                 Some(History { stage, ids, unmet })
             }
         };
-        let last_active = match field("active").map(parse_hex_list).as_ref().map(Option::as_deref) {
-            None => None,
-            Some(Some(&[at, nonce])) => Some((UnixMs(at), nonce.try_into().ok()?)),
-            Some(_) => return None,
-        };
+        let nonce = |name| field(name).map(|it| u32::from_str_radix(it, 16)).transpose().ok();
         Some(DirectoryRecord {
-            last_active,
+            last_active: nonce("active")?,
+            last_copied: nonce("copied")?,
             owner: field("node").map(str::parse).transpose().ok()?.map(NodeId),
             id: u64::from_str_radix(field("id").unwrap_or("0"), 16).ok()?,
             history,
@@ -152,12 +151,12 @@ impl NodeState {
         })
     }
 
-    /// Records that the directory is active in this start.
+    /// Records that the directory is active in the start with this nonce.
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub fn record_activity(&self, start: (UnixMs, u32)) -> io::Result<()> {
-        self.update(|state| state.directory.last_active = Some(start))
+    pub fn record_activity(&self, nonce: u32) -> io::Result<()> {
+        self.update(|state| state.directory.last_active = Some(nonce))
     }
 
     /// Records that every lane of the log has its bounds.
@@ -187,12 +186,13 @@ mod tests {
             has_bounds: true,
             topology_epoch: 7,
             files: ["group", "met"].map(str::to_owned).into(),
-            last_active: Some((UnixMs(0x1a), 0x2b)),
+            last_active: Some(0x1a),
+            last_copied: Some(0x2b),
             birth_stamp: Some("12-34".to_owned()),
             mount: Some(2),
         };
         let text = "node 3\nid c1\nhistory 2 a b0\nunmet 4\nbounds yes\nepoch 7\nfiles group met\n\
-                    active 1a 2b\nborn 12-34\nmount 2\n";
+                    active 1a\ncopied 2b\nborn 12-34\nmount 2\n";
         assert_eq!(record.lines(), text);
         let field =
             |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

@@ -169,16 +169,17 @@ impl NodeState {
             Some(stamp) => Some(birth_stamp::read(dir).as_ref() != Some(stamp)),
             None => recorded_stamp.map(|stamp| *stamp != lock.previous_stamp),
         };
-        if is_copy == Some(true) {
-            info!(
-                "the data directory is a copy of its files, so it may lack writes of the original"
-            );
-        }
         let has_inherited_actor =
             is_copy == Some(false) && before.as_ref().is_some_and(|old| old.passes_actor_on);
         match has_inherited_actor {
             true => starts.record_continuation(start_nonce()? as u32),
             false => starts.record_start(start_nonce()?),
+        }
+        if is_copy == Some(true) {
+            directory.last_copied = Some(starts.nonce() as u32);
+            info!(
+                "the data directory is a copy of its files, so it may lack writes of the original"
+            );
         }
         if directory.id == 0 {
             discard_owners(dir, layout.lanes)?;

@@ -249,13 +249,11 @@ impl PollService {
             let (witness, required) = (Witness::decode(&mut at)?, CausalContext::decode(&mut at)?);
             let purged = Some(at.bytes()?).filter(|it| !it.is_empty()).map(Watermark::decode);
             // Read first: once an exchange has brought the deletes, it has removed the value too.
-            let (has_deletes, is_early) = purged.transpose()?.map_or((false, false), |purged| {
-                let is_early = purged.has_authors();
-                (self.known_deletes(vnode, asker, &purged).has_all_purged(is_early), is_early)
+            let has_deletes = purged.transpose()?.is_some_and(|purged| {
+                self.known_deletes(vnode, asker, &purged).has_all_purged(purged.has_authors())
             });
             votes.push(match self.vote(&mut batch, (vnode, key), &witness, &required) {
                 Vote::Holds if has_deletes => Vote::Keeps,
-                Vote::HoldsUnchecked if has_deletes && !is_early => Vote::Keeps,
                 vote => vote,
             } as u8);
             if batch.is_full() || at.is_empty() {
@@ -287,9 +285,6 @@ impl PollService {
         let known = with_watermark(entry.context(), &watermark);
         match witness.is_held_in(&entry) && !self.changes.lock().is_taken_back(key, witness) {
             true if !known.covers(required) => Vote::Abstains,
-            true if cluster.unsettled.read(|pending| pending.is_unchecked()) => {
-                Vote::HoldsUnchecked
-            }
             true => Vote::Holds,
             false if !known.contains(witness.dot) => Vote::Abstains,
             false if self.changes.lock().is_dropped((vnode, key), witness, watermark.common()) => {
