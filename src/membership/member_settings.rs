@@ -211,10 +211,10 @@ impl LimitVote {
         }
     }
 
-    /// Whether this member has less room than the median, or is alone in having no limit.
-    pub fn differs_from(self, all: &[LimitVote]) -> bool {
-        let (own, median) = (self.limit.bytes, self.median(all));
-        self.vnodes > 0 && (is_clearly_lower(own, median) || own == 0 && median > 0)
+    /// Whether this member has less room than the `usual` limit, or is alone in having none.
+    pub fn differs_from(self, usual: u64) -> bool {
+        let own = self.limit.bytes;
+        self.vnodes > 0 && (is_clearly_lower(own, usual) || own == 0 && usual > 0)
     }
 }
 
@@ -233,7 +233,7 @@ mod tests {
     }
 
     fn differing(all: &[LimitVote]) -> Vec<usize> {
-        (0..all.len()).filter(|&index| all[index].differs_from(all)).collect()
+        (0..all.len()).filter(|&index| all[index].differs_from(all[index].median(all))).collect()
     }
 
     #[test]

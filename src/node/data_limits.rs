@@ -3,6 +3,7 @@
 
 mod agreed_settings;
 mod eviction_wait;
+mod reported_policy;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

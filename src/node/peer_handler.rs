@@ -34,7 +34,7 @@ use kvorum_resp::scanner::RequestScanner;
 use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::task::{block_in_place, spawn};
 use kvorum_runtime::{debug, error};
 use kvorum_value::record;
 use kvorum_value::state_part::{PartAssembly, StatePart};
@@ -192,6 +192,10 @@ impl PeerHandler for NodePeerHandler {
         node.repair.begin_stream(index, &handshake, link);
         node.directory_check.on_link_up(index);
         node.limiter.settings.on_link_up(index);
+        if !handshake.capabilities.has(Capability::MemberSettings) {
+            let (node, link) = (node.clone(), link.clone());
+            spawn(async move { node.limiter.poll_reported_policy(index, link).await });
+        }
         node.cluster.set_client_address(peer, handshake.client_address.as_ref());
         node.cluster.set_listener_ports(peer, handshake.listener_ports);
         if handshake.has_replaced_peer {

@@ -85,7 +85,8 @@ fn cluster_keeps_its_promises_whatever_fails() {
     if let Some(seed) = chosen_seed() {
         return run_here(seed, move || {
             let (scenario, totals) = (Scenario::of(seed), Totals::default());
-            PREVIOUS_RELEASE_ON.set((seed % 4 == 3).then(|| fastrand::usize(1..=3)));
+            PREVIOUS_RELEASE_ON
+                .set(Vec::from_iter((seed % 4 == 3).then(|| fastrand::usize(1..=3))));
             scenario.run(seed, &totals).unwrap_or_else(|why| panic!("{scenario}: {why}"));
             let totals = totals.0.into_inner().unwrap();
             let counts = ["requests acknowledged", "users deleted", "users kept"];

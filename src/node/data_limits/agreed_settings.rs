@@ -33,12 +33,19 @@ use crate::replication::Replication;
 /// Selects one of a member's limits.
 type LimitOf = fn(&MemberSettings) -> SizeLimit;
 
+/// What is known of a peer's settings.
+#[derive(Clone, Copy, Debug)]
+enum PeerSettings {
+    Sent(MemberSettings),
+    /// It runs an earlier release, and has [reported](super::reported_policy) this policy.
+    Reported(EvictionPolicy),
+}
+
 #[derive(Debug, Default)]
 struct KnownSettings {
     /// What this node sends.
     message: SettingsMessage,
-    /// `None` for a member of an earlier release, which sends none.
-    peers: BTreeMap<NodeId, Option<MemberSettings>>,
+    peers: BTreeMap<NodeId, PeerSettings>,
 }
 
 /// The members whose settings are known, this node first.
@@ -128,11 +135,14 @@ impl AgreedSettings {
 
     /// Handles a new link to `peer`.
     pub(crate) fn on_link_up(&self, peer: MemberIndex) {
-        let mut known = self.known.lock();
-        if !self.replication.supports(peer, Capability::MemberSettings) {
-            known.peers.insert(self.cluster.routes.node(peer), None);
+        self.send(peer, &self.known.lock().message);
+    }
+
+    pub(super) fn on_reported_policy(&self, node: NodeId, policy: EvictionPolicy) {
+        let known = self.known.lock().peers.insert(node, PeerSettings::Reported(policy));
+        if !matches!(known, Some(PeerSettings::Reported(old)) if old == policy) {
+            self.engine.idle.record_activity();
         }
-        self.send(peer, &known.message);
     }
 
     pub(crate) fn on_message(&self, peer: MemberIndex, body: &[u8]) {
@@ -140,7 +150,7 @@ impl AgreedSettings {
         match SettingsMessage::decode(body) {
             Ok(theirs) => {
                 self.update(|known| {
-                    known.peers.insert(node, Some(theirs.own));
+                    known.peers.insert(node, PeerSettings::Sent(theirs.own));
                     known.message.policy_override.merge(theirs.policy_override);
                 });
                 self.engine.idle.record_activity();
@@ -161,10 +171,10 @@ impl AgreedSettings {
             || self.cluster.peers().next().is_none()
             || self.cluster.vnodes().all(is_alone);
         let is_down = |peer| routes.reachability(peer) == Reachability::Down;
-        let of_peers = peers.iter().map(|(&node, its)| match its {
-            Some(its) if routes.index(node).is_some_and(is_down) => its.in_absence(),
-            Some(its) => *its,
-            None => self.assume(node, own),
+        let of_peers = peers.iter().map(|(&node, its)| match *its {
+            PeerSettings::Sent(its) if routes.index(node).is_some_and(is_down) => its.in_absence(),
+            PeerSettings::Sent(its) => its,
+            PeerSettings::Reported(policy) => MemberSettings { policy, ..self.assume(node, own) },
         });
         Electorate {
             nodes: [self.cluster.id()].into_iter().chain(peers.keys().copied()).collect(),
@@ -174,8 +184,8 @@ impl AgreedSettings {
         }
     }
 
-    /// The settings of a member of an earlier release. Its heartbeats have its limits, or else the
-    /// size of its machine.
+    /// The limits of a member of an earlier release. Its heartbeats have them, or else the size of
+    /// its machine.
     fn assume(&self, node: NodeId, own: MemberSettings) -> MemberSettings {
         let view = self.cluster.gossip_view(node, self.cluster.monotonic_now());
         let usage = view.and_then(|view| view.report?.fullness).unwrap_or_default();
@@ -207,6 +217,14 @@ impl AgreedSettings {
         limits.zip(&electorate.nodes).map(vote).collect()
     }
 
+    fn limits_in_force(&self, electorate: &Electorate) -> DataLimits {
+        let votes = self.votes(electorate, |it| it.maxmemory);
+        let memory = votes[0].in_force(&votes);
+        let votes = self.votes(electorate, |it| it.maxdisk);
+        let disk = votes[0].disk_in_force(&votes, disk_claim(memory.min(u64::MAX / 4), 0));
+        DataLimits { memory, disk }
+    }
+
     /// Derives the values in force. Call periodically.
     pub(super) fn poll_in_force(&self) -> SettingsInForce {
         let electorate = self.electorate();
@@ -217,12 +235,8 @@ impl AgreedSettings {
             self.update(|known| known.message.policy_override.merge(latest));
         }
         let policy = latest.policy.unwrap_or(majority);
-        let votes = self.votes(&electorate, |it| it.maxmemory);
-        let memory = votes[0].in_force(&votes);
-        let votes = self.votes(&electorate, |it| it.maxdisk);
-        let disk = votes[0].disk_in_force(&votes, disk_claim(memory.min(u64::MAX / 4), 0));
         SettingsInForce {
-            limits: DataLimits { memory, disk },
+            limits: self.limits_in_force(&electorate),
             policy,
             can_evict: electorate.can_decide,
             own_maxdisk: electorate.settings[0].maxdisk.bytes,
@@ -265,13 +279,17 @@ impl AgreedSettings {
             1..1_000_000 => format!("{bytes} bytes"),
             _ => format_bytes(bytes),
         };
-        let limits: [(_, LimitOf); 2] =
-            [("maxmemory", |it| it.maxmemory), ("maxdisk", |it| it.maxdisk)];
-        for (setting, limit_of) in limits {
+        let DataLimits { memory, disk } = self.limits_in_force(&electorate);
+        let limits: [(_, LimitOf, _); 2] =
+            [("maxmemory", |it| it.maxmemory, memory), ("maxdisk", |it| it.maxdisk, disk)];
+        for (setting, limit_of, in_force) in limits {
             let votes = self.votes(&electorate, limit_of);
-            for (index, vote) in votes.iter().enumerate().filter(|(_, it)| it.differs_from(&votes))
-            {
-                add(index, setting, size(vote.limit.bytes), size(vote.median(&votes)));
+            for (index, vote) in votes.iter().enumerate() {
+                // A limit can be in force although the median is none: it has won a tie.
+                let usual = if vote.in_force(&votes) == 0 { in_force } else { vote.median(&votes) };
+                if vote.differs_from(usual) {
+                    add(index, setting, size(vote.limit.bytes), size(usual));
+                }
             }
         }
         all

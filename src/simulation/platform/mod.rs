@@ -4,7 +4,7 @@
 mod saved_dir;
 pub(crate) mod thread;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ use kvorum_storage::store::overflow::eager_moves;
 use super::harness::nodes::{Addresses, Launch, WAN_ROUND_TRIP};
 
 thread_local! {
-    /// The node that has only the capabilities of the previous release.
-    pub(crate) static PREVIOUS_RELEASE_ON: Cell<Option<usize>> = const { Cell::new(None) };
+    /// The nodes that have only the capabilities of the previous release.
+    pub(crate) static PREVIOUS_RELEASE_ON: RefCell<Vec<usize>> = RefCell::default();
 }
 
 pub(crate) type SavedDir = saved_dir::SavedDir;
@@ -125,7 +125,7 @@ impl Testbed {
     pub(crate) fn add_host(&mut self, id: usize) -> Addresses {
         let (machine, disk) = (Rc::new(Machine { id, ..Machine::default() }), SimDisk::default());
         machine.disk.replace(Some(Box::new(disk.clone())));
-        machine.is_previous_release.set(PREVIOUS_RELEASE_ON.get() == Some(id));
+        machine.is_previous_release.set(PREVIOUS_RELEASE_ON.with_borrow(|it| it.contains(&id)));
         let process = Cell::new(ProcessState::Down);
         let host = Host { machine, disk, free_space: Cell::new(None), process };
         host.reset_sync_time();

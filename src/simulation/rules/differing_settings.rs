@@ -1,5 +1,6 @@
 //! The settings of one node cost the others no key and no member.
 
+use crate::platform::PREVIOUS_RELEASE_ON;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::status;
 use crate::support::client::Value;
@@ -74,6 +75,20 @@ fn missing_maxdisk_evicts_nothing_in_a_tie() {
         cluster.kill(3);
         restart_with(cluster, 1, CACHE);
         assert!(has_all_pages(cluster, 2));
+        await_problem(cluster, 2, "n1 has maxdisk 0");
+    });
+}
+
+#[test]
+fn first_upgraded_node_evicts_by_the_policy_of_the_others() {
+    simulate(|| {
+        PREVIOUS_RELEASE_ON.set(vec![2, 3]);
+        for (usual, is_cache) in [("--maxmemory 2mb", false), (CACHE, true)] {
+            let cluster = &mut start(3, QUORUM, usual);
+            restart_with(cluster, 1, CACHE);
+            write_pages(cluster, 1);
+            assert_eq!(has_all_pages(cluster, 1), !is_cache, "{usual}");
+        }
     });
 }
 
