@@ -128,12 +128,17 @@ impl HolderPoll {
         self.is_deleted(self.vote_of(self.lacker).is_some())
     }
 
+    fn is_holder(&self, node: NodeId) -> bool {
+        matches!(self.vote_of(node), Some(Vote::Holds | Vote::Dropped | Vote::Keeps))
+    }
+
     /// Whether two replicas omit the value independently, or one has flushed it.
     fn is_deleted(&self, counts_lacker: bool) -> bool {
         let omits = |(node, vote): &&(NodeId, Vote)| {
             *node != self.lacker && matches!(vote, Vote::Omits | Vote::OmitsEarly)
         };
-        let lacker = counts_lacker && self.vote_of(self.lacker) != Some(Vote::Dropped);
+        // The lacker may have followed another one, or have taken the value back meanwhile.
+        let lacker = counts_lacker && !self.is_holder(self.lacker);
         self.votes.iter().filter(omits).count() + usize::from(lacker) >= 2
             || self.votes.iter().any(|(_, vote)| *vote == Vote::Flushed)
     }
@@ -142,8 +147,7 @@ impl HolderPoll {
     pub fn verdict(&self, electorate: &Electorate) -> Verdict {
         let is_early =
             self.may_purge_early || self.votes.iter().any(|(_, it)| *it == Vote::OmitsEarly);
-        let holds =
-            |node| matches!(self.vote_of(node), Some(Vote::Holds | Vote::Dropped | Vote::Keeps));
+        let holds = |node| self.is_holder(node);
         let is_covered = |(members, needed): &(Vec<NodeId>, usize)| {
             members.iter().filter(|&&node| holds(node)).count() >= *needed
         };
@@ -219,6 +223,7 @@ mod tests {
     fn replica_that_has_followed_a_lacker_is_no_second_one() {
         assert_eq!(verdict(3, &[OmitsEarly, Dropped, Holds]), Lost);
         assert_eq!(verdict(3, &[Dropped, OmitsEarly, Holds]), Lost);
+        assert_eq!(verdict(3, &[Holds, OmitsEarly, Holds]), Lost);
         assert_eq!(verdict(3, &[Dropped, OmitsEarly, OmitsEarly]), Deleted);
         assert_eq!(verdict(3, &[Abstains, OmitsEarly, Holds]), Deleted);
     }

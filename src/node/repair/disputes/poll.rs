@@ -279,6 +279,12 @@ impl PollService {
         if engine.store.flushed_context(vnode, key).is_some_and(|seen| seen.contains(witness.dot)) {
             return Vote::Flushed;
         }
+        // The record of a drop is made before it and removed after its undoing, so it is read twice.
+        let is_dropped = || {
+            let common = engine.store.watermark(vnode).common();
+            self.changes.lock().is_dropped((vnode, key), witness, common)
+        };
+        let was_dropped = is_dropped();
         let Ok((entry, watermark)) = receiver.screen.read_outline(batch, vnode, key) else {
             return Vote::Abstains;
         };
@@ -287,9 +293,7 @@ impl PollService {
             true if !known.covers(required) => Vote::Abstains,
             true => Vote::Holds,
             false if !known.contains(witness.dot) => Vote::Abstains,
-            false if self.changes.lock().is_dropped((vnode, key), witness, watermark.common()) => {
-                Vote::Dropped
-            }
+            false if was_dropped || is_dropped() => Vote::Dropped,
             false if watermark.has_authors() => Vote::OmitsEarly,
             false => Vote::Omits,
         }
