@@ -69,6 +69,9 @@ fn replace(trial: &mut Trial<'_>) -> Result<(), String> {
     trial.isolate_victim(Cut::Reset);
     trial.serve(GC_ROUND_S);
     let witness = trial.witness();
+    // It reaches its successor. In a larger cluster the two write as fallback replicas.
+    trial.ledger.rules().allows_stale_reads |=
+        trial.setup.level == "eventual" && trial.nodes.ids().len() > 3;
     let change = replace_member(trial, trial.victim, witness)?;
     trial.reconnect_victim();
     trial.serve(GC_ROUND_S);

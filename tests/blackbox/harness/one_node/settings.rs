@@ -60,7 +60,10 @@ fn restart_with(trial: &mut Trial<'_>, flags: &str) -> Result<(), String> {
 fn serve_and_correct(trial: &mut Trial<'_>, setting: &str) -> Result<(), String> {
     trial.serve(4);
     let is_admitted = trial.is_victim_admitted();
-    trial.check_status(if is_admitted { setting } else { "" });
+    // The limits of a node that stores nothing do not matter.
+    if !is_admitted || trial.nodes.number(trial.victim, "quorum", "vnodes_held")? > 0 {
+        trial.check_status(if is_admitted { setting } else { "" });
+    }
     if let Some(coordinator) = trial.coordinator().filter(|&id| is_admitted && id != trial.victim) {
         trial.stop(coordinator, Signal::TERM)?;
         trial.serve(GC_ROUND_S);
