@@ -11,7 +11,6 @@ mod disk_stalls;
 mod early_replies;
 mod expiry_deletes;
 mod failover;
-mod flushes;
 mod foreign_directories;
 mod hints;
 mod keys_on_disk;

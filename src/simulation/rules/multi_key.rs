@@ -23,13 +23,13 @@ const EU: [usize; 3] = [1, 2, 3];
 const US: [usize; 3] = [4, 5, 6];
 
 /// A command on all keys, each followed by `value`. Long names take their time on a slow link.
-pub(super) fn on_keys(name: &str, value: &str) -> String {
+fn on_keys(name: &str, value: &str) -> String {
     let pairs = (0..KEYS).map(|nth| format!(" {nth:0500} {value}").trim_end().to_owned());
     name.to_owned() + &pairs.collect::<String>()
 }
 
 /// The value that all keys have in the reply of an MGET.
-pub(super) fn common_value(reply: Value) -> Value {
+fn common_value(reply: Value) -> Value {
     let Value::Array(mut values) = reply else { panic!("{reply:?}") };
     assert_eq!(values.len(), KEYS);
     values.dedup();
@@ -37,13 +37,13 @@ pub(super) fn common_value(reply: Value) -> Value {
     values.remove(0)
 }
 
-pub(super) fn read_only_client(cluster: &Cluster, node: usize) -> Client {
+fn read_only_client(cluster: &Cluster, node: usize) -> Client {
     let mut reader = cluster.client(node);
     assert_eq!(reader.run("READONLY").expect("a reply"), Value::ok());
     reader
 }
 
-pub(super) fn read_all(reader: &mut Client) -> Value {
+fn read_all(reader: &mut Client) -> Value {
     reader.run(&on_keys("MGET", "")).expect("a reply")
 }
 
@@ -60,7 +60,7 @@ fn await_value(value: &str, mut read: impl FnMut() -> Value) {
     }
 }
 
-pub(super) fn await_whole(reader: &mut Client, value: &str) {
+fn await_whole(reader: &mut Client, value: &str) {
     await_value(value, || read_all(reader));
 }
 

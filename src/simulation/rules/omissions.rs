@@ -13,7 +13,7 @@ use kvorum_storage::log::disk::local_disk;
 
 use super::{
     EVENTUAL, FILLERS, QUORUM, VNODES, WITHIN, assert_never_wrong, await_equal, fill_vnodes,
-    random_text, replica_size, run, run_each, settle, start, try_run,
+    random_text, replica_size, run, run_each, settle, slow_down_links, start, try_run,
 };
 
 const SEGMENT_HEADER_SIZE: usize = 40;
@@ -149,6 +149,7 @@ fn coordinator_that_has_lost_records_serves_only_when_it_has_them() {
     });
 }
 
+/// The writes in flight are differences, and those of n1 wait for a barrier that n3 holds up.
 #[test]
 fn lagging_replica_keeps_no_restarted_node_out() {
     simulate(|| {
@@ -156,10 +157,14 @@ fn lagging_replica_keeps_no_restarted_node_out() {
         raise_watermarks(cluster, 1);
         cluster.throttle(3, 20_000);
         run_each(cluster, 1, 0..200, &format!("SET page:# {}", random_text(10_000)));
-        assert!(cluster.terminate(1).success());
-        cluster.launch(1);
-        settle();
-        assert_eq!(try_run(cluster, 1, "KV.READY").text().trim(), "+READY");
+        assert!(cluster.terminate(2).success());
+        slow_down_links();
+        cluster.launch(2);
+        for nth in 0..2_000 {
+            try_run(cluster, 1, &format!("KV.QUORUM W 1 MSET busy {nth} busy:{nth} 1"));
+            thread::sleep(Duration::from_millis(5));
+        }
+        assert_eq!(try_run(cluster, 2, "KV.READY").text().trim(), "+READY");
         assert_eq!(try_run(cluster, 2, "SET key 1"), Value::ok());
     });
 }
@@ -190,6 +195,7 @@ fn holder_that_has_missed_no_delete_waits_for_the_third_replica() {
             raise_watermarks(cluster, 1);
             restart_without(cluster, node, "lost");
             raise_watermarks(cluster, 1);
+            assert_eq!(counter(cluster, 3 - node, "set_aside_keys"), 0);
             cluster.launch(3);
             assert_values(cluster, 3);
         }

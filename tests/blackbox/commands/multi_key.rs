@@ -97,6 +97,33 @@ fn reader_sees_no_part_of_a_write_at_any_node() {
 }
 
 #[test]
+fn replica_shows_no_part_of_a_flush() {
+    let (cluster, keys, is_over) = (start(3, 1, ""), keys("key:", 40), &AtomicBool::new(false));
+    let (mut writer, mut reader) = (cluster.client(1), cluster.client(3));
+    assert_eq!(reader.run("READONLY").expect("an answer"), Value::ok());
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(is_over);
+        scope.spawn(|| {
+            for flush in ["FLUSHALL", "FLUSHDB"].into_iter().cycle() {
+                run_whole(&mut writer, &[mset(&keys, flush)], keys.len());
+                run_whole(&mut writer, &[on_keys(flush, &[])], keys.len());
+                if is_over.load(Ordering::SeqCst) {
+                    return;
+                }
+            }
+        });
+        let (reads, began) = (vec![on_keys("EXISTS", &keys); 8], Instant::now());
+        let (mut changes, mut last) = (0, Vec::new());
+        while changes < 10 * CHANGES_MIN {
+            assert!(began.elapsed() < WITHIN, "n3 saw {changes} changes");
+            let replies = run_whole(&mut reader, &reads, keys.len());
+            changes += usize::from(replies != last);
+            last = replies;
+        }
+    });
+}
+
+#[test]
 fn keys_of_several_keyspaces_are_one_write() {
     for (nodes, contract) in [(1, "N 2"), (3, "LEVEL quorum")] {
         let cluster = start(nodes, 1, "");
