@@ -78,7 +78,9 @@ impl VnodeWrite<'_> {
             &'b mut PackedBuffers,
         ) -> Option<(PackedChange<'b>, &'r [u8])>,
     ) -> Option<()> {
-        BUFFERS.with_borrow_mut(|buffers| {
+        BUFFERS.with(|buffers| {
+            // Simulated threads share them, and one may wait for the disk below.
+            let buffers = &mut *buffers.try_borrow_mut().ok()?;
             let hashing = (!self.store.is_single_node()).then_some((self.seed(), hash));
             let horizon = self.expiry_horizon();
             let block = self.table.find_mut(hash, key, self.vnode, self.store);
