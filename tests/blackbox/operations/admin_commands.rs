@@ -1,8 +1,11 @@
 //! Commands for operators and tools (CLIENT NO-TOUCH, MONITOR, SLOWLOG, WAITAOF) behave the same at
 //! every node.
 
+use std::time::Duration;
+
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
 
 /// Enough keys that each of three nodes coordinates some.
 const KEYS: usize = 12;
@@ -139,6 +142,11 @@ fn waitaof_counts_nodes_that_synced_the_writes() {
     let mut client = cluster.client(1);
     assert_eq!(run(&mut client, "WAITAOF 0 3 3000"), pair(1, 2), "there are no more");
     cluster.kill(3);
+    // With W=1, a write from before n1 notices that could be on n3 alone.
+    until("n3 is declared dead", Duration::from_secs(60), || {
+        let member = cluster.client(1).info("all", "member_n3").expect("an answer");
+        if member.contains("gossip=confirmed") { Ok(()) } else { Err(member) }
+    });
     run(&mut client, "SET key 1");
     assert_eq!(run(&mut client, "WAITAOF 1 1 20000"), pair(1, 1));
     assert_eq!(run(&mut client, "WAITAOF 1 2 300"), pair(1, 1));
