@@ -50,7 +50,15 @@ impl<T> Replica<T> {
             true => self.has_amnesia(),
             false => self.amnesiac_peers.contains(&node),
         };
-        self.has_majority(now, |node, phase| phase != MemberPhase::Loading && !is_amnesiac(node))
+        let can_vote = |node, phase| phase != MemberPhase::Loading && !is_amnesiac(node);
+        let (me, own) = (self.options.me, self.status());
+        let reports = || self.fresh_statuses(now).chain([(me, &own)]);
+        let votes = |voter| reports().any(|(node, it)| node == voter && can_vote(node, it.phase));
+        // While the voters change, the old ones need a majority too.
+        match own.members.voters.is_empty() {
+            true => self.has_majority(now, can_vote),
+            false => own.members.is_majority(votes),
+        }
     }
 
     pub(super) fn track_election(&mut self, now: MonotonicMs) {
