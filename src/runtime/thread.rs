@@ -1,6 +1,8 @@
 //! Threads, for work that blocks for most of its life.
 
+use std::cell::RefCell;
 use std::io;
+use std::thread::LocalKey;
 use std::time::Duration;
 
 #[cfg(any(test, feature = "simulation"))]
@@ -52,6 +54,22 @@ pub fn sleep(duration: Duration) {
 pub fn yield_now() {
     if_simulated!(simulator::block_on(super::task::yield_to_queue()));
     std::thread::yield_now();
+}
+
+/// Lends this thread's scratch buffers to `act`. Simulated threads share one real thread, and may
+/// block in `act`, so each takes the buffers with it.
+#[inline(always)]
+pub fn with_scratch<S: Default, T>(
+    buffers: &'static LocalKey<RefCell<S>>,
+    act: impl FnOnce(&mut S) -> T,
+) -> T {
+    if_simulated!({
+        let mut own = buffers.take();
+        let result = act(&mut own);
+        buffers.set(own);
+        result
+    });
+    buffers.with_borrow_mut(act)
 }
 
 /// Gives the calling thread about a tenth of a core that others want too. Only Linux has a priority

@@ -17,6 +17,7 @@ use crate::store::state_parts::StateOrigin;
 use kvorum_anti_entropy::merkle::bucket_of;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::unlikely;
+use kvorum_runtime::thread::with_scratch;
 use kvorum_value::editor::Editor;
 use kvorum_value::entry::Entry;
 use kvorum_value::packed_entry::PackedEntry;
@@ -46,7 +47,7 @@ thread_local! {
 /// Calls `edit` with this thread's editor.
 #[inline]
 pub(super) fn with_editor<T>(edit: impl FnOnce(&mut Editor) -> T) -> T {
-    BUFFERS.with_borrow_mut(|buffers| edit(&mut buffers.editor))
+    with_scratch(&BUFFERS, |buffers| edit(&mut buffers.editor))
 }
 
 /// The form in which an entry is stored.
@@ -96,7 +97,7 @@ impl VnodeWrite<'_> {
     ) {
         let mut change = Some(change);
         let change = &mut |entry: &mut Entry, editor: &mut Editor| change.take()?(entry, editor);
-        BUFFERS.with_borrow_mut(|buffers| self.change_with(hash, key, buffers, change));
+        with_scratch(&BUFFERS, |buffers| self.change_with(hash, key, buffers, change));
     }
 
     fn change_with<'r>(

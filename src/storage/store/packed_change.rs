@@ -11,6 +11,7 @@ use kvorum_base::time::{Dot, Hlc};
 use kvorum_base::unlikely;
 use kvorum_causality::context::CountedDot;
 use kvorum_ring::database::flush_marker_scope;
+use kvorum_runtime::thread::with_scratch;
 use kvorum_value::entry::KeyMeta;
 use kvorum_value::mutation::Mutation;
 use kvorum_value::packed_editor::PackedBuffers;
@@ -78,9 +79,7 @@ impl VnodeWrite<'_> {
             &'b mut PackedBuffers,
         ) -> Option<(PackedChange<'b>, &'r [u8])>,
     ) -> Option<()> {
-        BUFFERS.with(|buffers| {
-            // Simulated threads share them, and one may wait for the disk below.
-            let buffers = &mut *buffers.try_borrow_mut().ok()?;
+        with_scratch(&BUFFERS, |buffers| {
             let hashing = (!self.store.is_single_node()).then_some((self.seed(), hash));
             let horizon = self.expiry_horizon();
             let block = self.table.find_mut(hash, key, self.vnode, self.store);
