@@ -32,11 +32,16 @@ impl<T> Replica<T> {
     /// Whether a majority of the voters reports, and `counts`.
     fn has_majority(&self, now: MonotonicMs, counts: impl Fn(NodeId, MemberPhase) -> bool) -> bool {
         let (me, own) = (self.options.me, self.status());
-        let voters =
-            if own.members.voters.is_empty() { &self.planned } else { &own.members.voters };
-        let reports = self.fresh_statuses(now).chain([(me, &own)]);
-        let counted = reports.filter(|(node, it)| voters.contains(node) && counts(*node, it.phase));
-        2 * counted.count() > voters.len()
+        let reports = || self.fresh_statuses(now).chain([(me, &own)]);
+        let is_counted =
+            |voter| reports().any(|(node, it)| node == voter && counts(node, it.phase));
+        // While the voters change, the old ones need a majority too.
+        match own.members.voters.is_empty() {
+            true => {
+                2 * self.planned.iter().filter(|&&it| is_counted(it)).count() > self.planned.len()
+            }
+            false => own.members.is_majority(is_counted),
+        }
     }
 
     /// Whether a majority of the voters runs and reports. If it elects no leader, too many of them
@@ -50,15 +55,7 @@ impl<T> Replica<T> {
             true => self.has_amnesia(),
             false => self.amnesiac_peers.contains(&node),
         };
-        let can_vote = |node, phase| phase != MemberPhase::Loading && !is_amnesiac(node);
-        let (me, own) = (self.options.me, self.status());
-        let reports = || self.fresh_statuses(now).chain([(me, &own)]);
-        let votes = |voter| reports().any(|(node, it)| node == voter && can_vote(node, it.phase));
-        // While the voters change, the old ones need a majority too.
-        match own.members.voters.is_empty() {
-            true => self.has_majority(now, can_vote),
-            false => own.members.is_majority(votes),
-        }
+        self.has_majority(now, |node, phase| phase != MemberPhase::Loading && !is_amnesiac(node))
     }
 
     pub(super) fn track_election(&mut self, now: MonotonicMs) {
