@@ -8,10 +8,11 @@
 //!  │ v × (database v │ incomplete key s) │ is following u8 │ awaited for repair: v × u16
 //!  │ may have parts u8 │ cannot vote u8 │ v × marked database v
 //!  │ unproven expiries v │ v × damaged file s │ silent losses v │ v × set-aside file s
+//!  │ set-aside failures v │ v × superseded log s │ unlinked: v × u16
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields. 0.3.0 sends none of the last line.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last two lines.
 
 use std::collections::BTreeSet;
 
@@ -70,6 +71,8 @@ pub struct HealthReport {
     pub set_aside_failures: u64,
     /// The paths of its `linear` logs that a recovery has superseded.
     pub superseded_logs: Vec<String>,
+    /// The members that it takes for dead.
+    pub unlinked: BTreeSet<NodeId>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -156,6 +159,7 @@ impl HealthReport {
         out.put_varint(self.set_aside_failures);
         out.put_varint(self.superseded_logs.len() as u64);
         self.superseded_logs.iter().for_each(|path| put_text(Some(path), &mut out));
+        put_nodes(&self.unlinked, &mut out);
         out
     }
 
@@ -189,6 +193,7 @@ impl HealthReport {
             set_aside_files: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
             set_aside_failures: if at.is_empty() { 0 } else { at.varint()? },
             superseded_logs: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
+            unlinked: if at.is_empty() { BTreeSet::new() } else { decode_nodes(at)? },
         })
     }
 }
@@ -280,6 +285,7 @@ mod tests {
             set_aside_files: vec!["/data/set-aside/1-after-loss.backup".to_owned()],
             set_aside_failures: 2,
             superseded_logs: vec!["/data/linear/0/old-1".to_owned()],
+            unlinked: BTreeSet::from([NodeId(4)]),
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };

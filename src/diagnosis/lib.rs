@@ -19,6 +19,7 @@ mod availability;
 mod directories;
 pub mod facts;
 pub mod health_report;
+mod links;
 mod node_health;
 mod omissions;
 mod outage;
@@ -43,6 +44,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Problem> {
         return vec![problem.advice("It cannot judge the cluster now, so ask another member.")];
     }
     let mut problems = availability::problems(facts);
+    problems.extend(links::problems(facts));
     problems.extend(node_health::problems(facts));
     problems.extend(unasked_deletes::problems(facts));
     problems.extend(directories::problems(facts));

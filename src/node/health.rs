@@ -70,6 +70,7 @@ impl<'a> HealthProbe<'a> {
             incomplete.filter(|(_, name)| name.len() <= KEY_SIZE_MAX).take(RESTORES_MAX);
         let set_aside = repair.disputes.set_aside.files();
         let after_loss = set_aside.iter().filter(|file| file.is_after_loss);
+        let unlinked = cluster.peers().filter(|&it| self.node.replication.is_dead_and_unlinked(it));
         HealthReport {
             unready: repair.unready_reason(),
             awaited: &awaited - &repair.given_up(),
@@ -95,6 +96,7 @@ impl<'a> HealthProbe<'a> {
             set_aside_files: after_loss.map(|file| file.path.display().to_string()).collect(),
             set_aside_failures: self.node.metrics.set_aside_failures.value(),
             superseded_logs: if can_read { self.superseded_logs() } else { Vec::new() },
+            unlinked: unlinked.map(|peer| cluster.routes.node(peer)).collect(),
             incomplete_keys: incomplete.map(|(database, name)| (database, name.to_vec())).collect(),
         }
     }
