@@ -190,7 +190,9 @@ fn set_aside_notes(client: &mut Client, members: &[MemberFields]) -> String {
             other => text(other).parse().ok()?,
         };
         let place = "in `set-aside` in its data directory";
-        (size > 0).then(|| format!("{node} keeps {} of deleted keys {place}\n", format_bytes(size)))
+        (size > 0).then(|| {
+            format!("{node} keeps {} of deleted or expired keys {place}\n", format_bytes(size))
+        })
     };
     members.iter().filter_map(note).collect()
 }

@@ -42,7 +42,7 @@ const FILE_SIZE_MAX: u64 = 16 << 20;
 const FILE_AGE_MAX_MS: u64 = 600_000;
 
 const WARNING: &str = "a replica has dropped these keys because its peers lacked them; most likely \
-                       they were deleted";
+                       they were deleted or had expired";
 
 /// One file of keys that were set aside. Those that are removed first are the least.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -272,7 +272,9 @@ impl SetAsideFiles {
             true => {
                 warn!(%path, "setting aside keys that the other replicas lack since a disk was lost")
             }
-            false => info!(%path, "setting aside keys that were deleted without this node"),
+            false => {
+                info!(%path, "setting aside keys that were deleted or have expired without this node")
+            }
         }
         Ok(OpenFile { file, created_at, end })
     }
