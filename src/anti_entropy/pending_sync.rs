@@ -77,8 +77,6 @@ pub enum Effect {
     EligibilityChanged,
     /// [`PendingSync::is_far_behind`] has changed.
     FarBehindChanged,
-    /// A timer has settled vnodes.
-    VnodesSettled,
 }
 
 /// A finished exchange of one vnode.
@@ -401,10 +399,16 @@ impl PendingSync {
             self.schedule_after_pause(out);
         }
         self.recovery.on_tick(now);
-        self.poll_start_comparison(now, out);
+        self.poll_start_comparison(now);
         self.poll_needed_return(now, out);
         self.poll_left_backlogs();
         self.poll_remote_repair(out);
+        self.check_eligibility(out);
+    }
+
+    /// Counts in quorums without the peers whose absence is [overdue](Recovery::is_overdue).
+    pub fn skip_absent_peers(&mut self, out: &mut Vec<Effect>) {
+        self.recovery.skip_absent();
         self.check_eligibility(out);
     }
 

@@ -146,7 +146,7 @@ impl VnodeRecovery {
                 && self.unsynced_peers().all(|node| absent_at_sync.contains(&node))
     }
 
-    /// Whether the vnode may become eligible without the absent peers.
+    /// Whether the vnode waits only for absent peers that are overdue.
     fn can_skip_absent(&self, absent: &BTreeMap<NodeId, AbsentPeer>, is_strict: bool) -> bool {
         let is = |fits: fn(&AbsentPeer) -> bool| move |node| absent.get(&node).is_some_and(fits);
         // Serving an empty vnode in place of the lost data would be useless.
@@ -154,10 +154,10 @@ impl VnodeRecovery {
         let mut sources = if remote.is_empty() { local } else { remote }.iter();
         let empty = self.lost == LossExtent::Anything
             && sources.all(|(_, state)| *state == ExchangeStatus::NotDone);
-        self.unsynced_peers().all(is(|absent| absent.is_abandoned))
-            || !empty
-                && (!is_strict || self.lost == LossExtent::Unacknowledged)
-                && self.unsynced_peers().all(is(|absent| absent.is_abandoned || absent.timed_out))
+        !self.is_eligible
+            && !empty
+            && (!is_strict || self.lost == LossExtent::Unacknowledged)
+            && self.unsynced_peers().all(is(|absent| absent.is_abandoned || absent.timed_out))
     }
 }
 
@@ -354,22 +354,31 @@ impl Recovery {
     /// Checks the absence timeouts.
     pub fn on_tick(&mut self, now: MonotonicMs) {
         let absence_timeout_ms = self.absence_timeout_ms.unwrap_or(ABSENCE_TIMEOUT_MS);
-        let mut changed = false;
         for absent in self.absent.values_mut() {
-            let timed_out = now.since(absent.since) >= absence_timeout_ms;
-            changed |= timed_out != absent.timed_out;
-            absent.timed_out = timed_out;
+            absent.timed_out = now.since(absent.since) >= absence_timeout_ms;
         }
-        if changed {
-            self.reevaluate_all();
+    }
+
+    /// Whether a vnode waits only for peers that have been absent for too long.
+    pub fn is_overdue(&self) -> bool {
+        let is_strict = self.absence_timeout_ms.is_none();
+        self.vnodes.values().any(|it| it.can_skip_absent(&self.absent, is_strict))
+    }
+
+    /// Makes those vnodes eligible.
+    pub(crate) fn skip_absent(&mut self) {
+        for vnode_state in self.vnodes.values_mut() {
+            vnode_state.is_eligible |=
+                vnode_state.can_skip_absent(&self.absent, self.absence_timeout_ms.is_none());
         }
     }
 
     fn reevaluate(&mut self, vnode: VnodeId) {
         let Recovery { absent, absent_at_sync, .. } = self;
         let Some(vnode_state) = self.vnodes.get_mut(&vnode) else { return };
-        vnode_state.is_eligible |=
-            vnode_state.can_skip_absent(absent, self.absence_timeout_ms.is_none());
+        let is_abandoned = |node| absent.get(&node).is_some_and(|it| it.is_abandoned);
+        let is_given_up = vnode_state.unsynced_peers().all(is_abandoned);
+        vnode_state.is_eligible |= is_given_up;
         if vnode_state.is_complete(absent_at_sync) {
             self.vnodes.remove(&vnode);
         }
@@ -588,6 +597,9 @@ mod tests {
             assert_eq!(recovery.awaited_peers(), BTreeSet::from([NodeId(2)]));
             recovery.on_unlinked(NodeId(2), after_timeout());
             recovery.on_tick(after_timeout());
+            assert!(!recovery.is_eligible(), "a timeout alone decides nothing");
+            assert_eq!(recovery.is_overdue(), absence_timeout_ms.is_some());
+            recovery.skip_absent();
             assert_eq!(recovery.is_eligible(), absence_timeout_ms.is_some());
             assert!(recovery.may_lack_data(V), "what only the other holds is still missing");
             assert_eq!(recovery.skipped_peers().len(), usize::from(absence_timeout_ms.is_some()));
@@ -612,6 +624,7 @@ mod tests {
         recovery.begin(OTHER, &[NodeId(1), NodeId(3)], of(2), LossExtent::Tail);
         recovery.on_exchanged(V, NodeId(1), false);
         recovery.on_tick(after_timeout());
+        recovery.skip_absent();
         assert_eq!(recovery.recovering().collect::<Vec<_>>(), [OTHER]);
         recovery.on_linked(NodeId(2));
         assert!(recovery.is_recovering(V), "no client was served without that peer");
@@ -629,6 +642,7 @@ mod tests {
         recovery.begin(V, &others(3), of(2), LossExtent::Anything);
         recovery.begin(VnodeId(4), &others(3), of(2), LossExtent::Tail);
         recovery.on_tick(after_timeout());
+        recovery.skip_absent();
         assert_eq!(recovery.recovering().collect::<Vec<_>>(), [V]);
         assert_eq!(recovery.awaited_peers().len(), 2, "any of them would do");
         recovery.abandon(NodeId(1));

@@ -31,6 +31,8 @@
 //! cannot. When n3 finally declares n1 dead, n2 waits again until it has caught up on what those
 //! two acknowledged in the meantime. n1 may also return before its failure was detected. That still
 //! counts as a failure, and n2 gets n1's in-flight writes from n1 itself.
+//!
+//! Invariant: no deadline grants the role. It only makes a wait *overdue*, and the node decides.
 
 use smallvec::SmallVec;
 
@@ -103,9 +105,9 @@ impl CoordinatorHandover {
         self.pending.retain(|other| *other != peer);
     }
 
-    /// Checks the deadline and returns the peers that timed out.
-    pub fn on_tick(&mut self, now: MonotonicMs) -> SmallVec<[MemberIndex; 4]> {
-        if now < self.deadline { SmallVec::new() } else { std::mem::take(&mut self.pending) }
+    /// The peers that have not confirmed by the deadline.
+    pub fn overdue(&self, now: MonotonicMs) -> &[MemberIndex] {
+        if now < self.deadline { &[] } else { &self.pending }
     }
 }
 
@@ -118,6 +120,7 @@ pub struct Failover {
     catch_up_deadline: Option<MonotonicMs>,
     /// Peers that are no longer awaited but have not fenced the failed node.
     unfenced: SmallVec<[MemberIndex; 4]>,
+    is_fence_skipped: bool,
     /// Peers that asked for a vote while this node's link to the failed node was still closing.
     requesters: SmallVec<[MemberIndex; 4]>,
     /// How many entries repairs had brought this node at the last check.
@@ -132,6 +135,7 @@ impl Failover {
             CoordinatorHandover { pending: followers.collect(), deadline: until(FENCE_TIMEOUT_MS) };
         self.catch_up_deadline = self.followers.is_pending().then_some(until(CATCH_UP_TIMEOUT_MS));
         self.unfenced.clear();
+        self.is_fence_skipped = false;
         self.requesters.clear();
     }
 
@@ -205,16 +209,33 @@ impl Failover {
         self.catch_up_deadline = None;
     }
 
-    /// Checks the deadlines and returns whether a follower timed out.
-    pub fn on_tick(&mut self, now: MonotonicMs) -> bool {
-        self.catch_up_deadline = self.catch_up_deadline.filter(|until| now < *until);
-        let timed_out = self.followers.on_tick(now);
-        self.unfenced.extend_from_slice(&timed_out);
-        !timed_out.is_empty()
+    /// Goes on to the catch-up without the followers that have not responded in time.
+    pub fn on_tick(&mut self, now: MonotonicMs) {
+        let overdue = SmallVec::<[MemberIndex; 4]>::from_slice(self.followers.overdue(now));
+        overdue.into_iter().for_each(|peer| self.stop_waiting_for(peer));
+    }
+
+    /// Whether all is done, but a follower has not fenced the failed node.
+    pub fn is_fence_overdue(&self) -> bool {
+        self.is_caught_up() && !self.can_take_over()
+    }
+
+    /// Lets a successor take over although the failed node may still have followers.
+    pub fn skip_fence(&mut self) {
+        self.is_fence_skipped = true;
+    }
+
+    /// Whether the catch-up has passed its deadline.
+    pub fn is_catch_up_overdue(&self, now: MonotonicMs) -> bool {
+        self.catch_up_deadline.is_some_and(|until| now >= until)
     }
 
     /// Whether a successor may replace the failed node.
     pub fn can_take_over(&self) -> bool {
+        self.is_caught_up() && (self.unfenced.is_empty() || self.is_fence_skipped)
+    }
+
+    fn is_caught_up(&self) -> bool {
         self.catch_up_deadline.is_none() && !self.followers.is_pending()
     }
 }
@@ -224,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handover_ends_when_all_peers_step_down_or_time_out() {
+    fn handover_ends_only_when_all_peers_step_down() {
         let mut handover = CoordinatorHandover::default();
         assert!(!handover.is_pending());
         handover.begin([1, 2, 5].into_iter(), MonotonicMs(7));
@@ -232,11 +253,10 @@ mod tests {
         handover.on_stepped_down(4);
         assert!(handover.is_waiting_for(1) && !handover.is_waiting_for(2));
         handover.on_stepped_down(1);
-        assert!(
-            handover.is_pending() && handover.on_tick(MonotonicMs(STEP_DOWN_TIMEOUT_MS)).is_empty()
-        );
-        assert_eq!(handover.on_tick(MonotonicMs(STEP_DOWN_TIMEOUT_MS + 7))[..], [5]);
-        assert!(!handover.is_pending());
+        assert!(handover.overdue(MonotonicMs(STEP_DOWN_TIMEOUT_MS)).is_empty());
+        assert_eq!(handover.overdue(MonotonicMs(STEP_DOWN_TIMEOUT_MS + 7)), [5]);
+        assert!(handover.is_pending());
+        handover.on_stepped_down(5);
         handover.add_peer(3, MonotonicMs(9));
         handover.add_peer(3, MonotonicMs(10));
         handover.on_stepped_down(3);
@@ -251,13 +271,12 @@ mod tests {
         assert!(!failover.can_take_over() && !failover.is_catching_up());
         failover.stop_waiting_for(2);
         assert!(failover.is_catching_up() && !failover.can_take_over());
-        assert!(
-            !failover.on_tick(MonotonicMs(CATCH_UP_TIMEOUT_MS - 1)) && !failover.can_take_over()
-        );
-        let mut timed_out = failover.clone();
-        timed_out.on_tick(MonotonicMs(CATCH_UP_TIMEOUT_MS));
+        assert!(!failover.is_catch_up_overdue(MonotonicMs(CATCH_UP_TIMEOUT_MS - 1)));
+        assert!(failover.is_catch_up_overdue(MonotonicMs(CATCH_UP_TIMEOUT_MS)));
         failover.on_caught_up();
-        assert!(failover.can_take_over() && timed_out.can_take_over());
+        assert!(failover.is_fence_overdue() && !failover.can_take_over());
+        failover.skip_fence();
+        assert!(failover.can_take_over());
         failover.begin([1].into_iter(), MonotonicMs(0));
         assert!(!failover.can_take_over());
         failover.end();
@@ -276,6 +295,7 @@ mod tests {
         failover.on_declared_dead(1, true, MonotonicMs(1));
         failover.stop_waiting_for(2);
         failover.on_caught_up();
+        failover.skip_fence();
         failover.on_declared_dead(1, true, MonotonicMs(2));
         assert!(failover.can_take_over(), "a repeated vote changes nothing");
         failover.on_declared_dead(2, false, MonotonicMs(3));

@@ -12,6 +12,7 @@ pub mod hedge_delay;
 mod member_index;
 pub mod member_set;
 pub mod operation;
+pub mod proofs;
 pub mod quorum;
 pub mod quorum_round;
 pub mod reachability;

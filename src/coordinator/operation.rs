@@ -57,6 +57,12 @@ impl ReplicaRequest {
     pub const fn is_timed(&self) -> bool {
         self.revision.is_none() && self.retries == 0
     }
+
+    /// The same request, after whose response no write in flight is awaited.
+    #[must_use]
+    pub const fn without_retries(self) -> ReplicaRequest {
+        ReplicaRequest { retries: context_check::RETRIES_MAX, ..self }
+    }
 }
 
 /// A peer's response to a request.

@@ -284,6 +284,8 @@ metrics! {
         Counter exchange_bytes_received: "Bytes of entries and trees received in exchanges.",
         Counter expired_keys_unproven: "Expired keys deleted although a member that could not be \
              asked may have extended their TTLs.",
+        Counter proofs_waived: "Times that this node went on serving without proof that it has \
+             every acknowledged write.",
         Counter removals_forgotten: "Tombstones removed by garbage collection.",
         Counter silent_losses: "Keys whose values this node had lost unnoticed, and has taken back \
              from the other replicas.",

@@ -126,7 +126,7 @@ impl DataLimiter {
                 store.track_accesses(None, true);
             }
             self.needs_peer_eviction.store(false, Ordering::Relaxed);
-            *self.eviction_wait.lock() = None;
+            self.poll_eviction_wait(false, false, limits);
             return;
         }
 
@@ -194,7 +194,12 @@ impl DataLimiter {
         has_excess: bool,
         limits: DataLimits,
     ) -> bool {
-        if !(depends_on_ttls && self.expiry.may_miss_ttl_changes()) {
+        let lacks_proof = depends_on_ttls && self.expiry.may_miss_ttl_changes();
+        let is_split =
+            || self.cluster.replica_vnodes().any(|it| self.cluster.may_have_second_coordinator(it));
+        let scheduler = &self.executor.router.scheduler;
+        scheduler.must_check_victims.store(lacks_proof && is_split(), Ordering::Relaxed);
+        if !lacks_proof {
             *self.eviction_wait.lock() = None;
             return false;
         }
@@ -220,7 +225,7 @@ impl DataLimiter {
         let (scheduler, groups) = (&self.executor.router.scheduler, &self.executor.groups);
         if let Some(excess) = scheduler.poll_peer_excess() {
             for step in excess.steps() {
-                scheduler.evict_for_peers(batch, &step);
+                self.executor.evict_for_peers(batch, &step).await;
                 // An eviction that is not committed is repeated after a restart.
                 let _ = self.executor.commit_batch(batch).await;
                 yield_now().await;

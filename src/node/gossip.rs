@@ -77,6 +77,7 @@ impl Node {
                 self.replication.record_reply(peer, now);
             }
         }
+        self.repair.waivers.poll();
     }
 
     /// Whether this node is [busy](super::busy_detector).

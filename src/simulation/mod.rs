@@ -25,6 +25,7 @@ mod linear;
 mod log;
 mod lost_disks;
 mod one_node;
+mod oracle;
 pub(crate) mod platform;
 mod pubsub;
 mod regions;

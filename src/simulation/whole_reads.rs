@@ -287,3 +287,38 @@ fn no_transfer_overtakes_one_whose_patch_waits_for_its_base() {
         assert_transfers_stay_whole(&set, [("", patch, 2), (patch, "", 2), (patch, "", 2)]);
     });
 }
+
+/// `count` starts at a thousand whenever `other` is set, and a flush removes both.
+#[test]
+fn no_write_overtakes_a_flush() {
+    simulate(|| {
+        let cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 16"));
+        let (mut reader, is_over) = (cluster.client(3), &AtomicBool::new(false));
+        reader.run("READONLY").unwrap();
+        thread::sleep(Duration::from_secs(3));
+        let mut seen = BTreeSet::new();
+        with_preemption(Duration::from_millis(5), || {
+            thread::scope(|scope| {
+                let _stop = StopOnDrop(is_over);
+                for commands in [&["MSET count 1000 other 1", "FLUSHALL"][..], &["INCR count"]] {
+                    let mut writer = cluster.client(1);
+                    scope.spawn(move || {
+                        while !is_over.load(Ordering::SeqCst) {
+                            commands.iter().for_each(|words| drop(writer.run(words).unwrap()));
+                        }
+                    });
+                }
+                for _ in 0..3_000 {
+                    let Value::Array(all) = reader.run("MGET count other").unwrap() else {
+                        continue;
+                    };
+                    let [count, other] = [&all[0], &all[1]].map(balance);
+                    assert_eq!(count >= 1_000, other == 1, "{all:?}");
+                    seen.insert(other);
+                    thread::sleep(Duration::from_millis(1));
+                }
+            })
+        });
+        assert_eq!(seen.len(), 2);
+    });
+}

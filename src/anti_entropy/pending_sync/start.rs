@@ -111,24 +111,27 @@ impl PendingSync {
         }
     }
 
-    /// Stops waiting for the comparisons once none has finished for a while. They then go on while the
-    /// node serves.
-    pub(super) fn poll_start_comparison(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+    pub(super) fn poll_start_comparison(&mut self, now: MonotonicMs) {
         let left = self.uncompared.len();
         self.start_progress = match self.start_progress {
             StartProgress::Stalled => return,
             _ if self.uncompared.iter().all(|&it| self.awaits_streams(it)) => {
                 StartProgress::NotBegun
             }
-            StartProgress::Left(before, since) if before == left => {
-                if now.since(since) < STALLED_AFTER_MS {
-                    return;
-                }
-                out.push(Effect::VnodesSettled);
-                StartProgress::Stalled
-            }
+            StartProgress::Left(before, _) if before == left => return,
             _ => StartProgress::Left(left, now),
         };
+    }
+
+    /// Whether a comparison that requests wait for could run, and none has finished for a while.
+    pub fn is_start_comparison_overdue(&self, now: MonotonicMs) -> bool {
+        matches!(self.start_progress, StartProgress::Left(_, since) if now.since(since) >= STALLED_AFTER_MS)
+    }
+
+    /// Stops waiting for the comparisons. They go on while the node serves.
+    pub fn skip_start_comparison(&mut self, out: &mut Vec<Effect>) {
+        self.start_progress = StartProgress::Stalled;
+        self.check_eligibility(out);
     }
 
     /// Whether `vnode` has been compared with no peer since this node read its log.

@@ -149,7 +149,7 @@ impl Backups {
         match self.state_of_copy(vnode) {
             CopyState::Absent => false,
             _ if allows_stale => true,
-            state => state == CopyState::Intact && !self.cluster.unsettled.contains(vnode),
+            state => state == CopyState::Intact && self.cluster.is_settled(vnode),
         }
     }
 

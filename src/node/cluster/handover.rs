@@ -15,7 +15,6 @@ use kvorum_coordinator::handover::{CoordinatorHandover, DeathVote};
 use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::thread;
-use kvorum_runtime::warn;
 
 use super::Cluster;
 
@@ -325,14 +324,15 @@ impl Cluster {
         self.is_on_standby() && !own.is_pending()
     }
 
-    /// The peers that have yet to step back, after dropping those that have timed out.
+    /// The peers that have yet to step back.
     pub(crate) fn pending_step_backs(&self) -> Vec<MemberIndex> {
-        let mut own = self.handover.own.lock();
-        for peer in own.on_tick(self.monotonic_now()) {
-            let peer = self.routes.node(peer);
-            warn!(%peer, "peer did not confirm the coordinator handover in time; no longer waiting for it");
-        }
+        let own = self.handover.own.lock();
         self.peers().filter(|&peer| own.is_waiting_for(peer)).collect()
+    }
+
+    /// Those of them that are overdue.
+    pub(crate) fn overdue_step_backs(&self) -> Vec<MemberIndex> {
+        self.handover.own.lock().overdue(self.monotonic_now()).to_vec()
     }
 
     /// Ends the standby: forwarded requests no longer wait.

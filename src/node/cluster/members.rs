@@ -24,6 +24,7 @@ use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_coordinator::handover::Failover;
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_coordinator::routing_table::RoutingTable;
 use kvorum_membership::gossip::{Effect, Gossip, GossipView, MemberState, Options};
@@ -355,6 +356,22 @@ impl Cluster {
         })
     }
 
+    /// Reads the state of the failover from `lost`.
+    pub(crate) fn read_failover<T>(
+        &self,
+        lost: MemberIndex,
+        read: impl FnOnce(&Failover) -> T,
+    ) -> T {
+        read(&self.members.entries[usize::from(lost)].lock().succession)
+    }
+
+    /// Changes it, and updates the routing table.
+    pub(crate) fn update_failover(&self, lost: MemberIndex, update: fn(&mut Failover)) {
+        let mut entry = self.members.entries[usize::from(lost)].lock();
+        update(&mut entry.succession);
+        self.publish_reachability(lost, &entry);
+    }
+
     /// Lets others replace `lost` once this node has all of its last writes that the other peers
     /// have.
     fn check_succession_synced(&self, lost: MemberIndex, entry: &mut MemberEntry) {
@@ -408,8 +425,8 @@ impl Cluster {
         let me = self.routes.me();
         let mut entry = self.members.entries[usize::from(me)].lock();
         // All releases route around a member that says so, whatever its reason.
-        let is_far_behind =
-            self.unsettled.is_far_behind() || self.is_undersized.load(Ordering::Acquire);
+        let is_far_behind = !self.unsettled.common_proofs().covers(Proofs::ALL_CAUGHT_UP)
+            || self.is_undersized.load(Ordering::Acquire);
         let was_far_behind = std::mem::replace(&mut entry.is_far_behind, is_far_behind);
         let is_current = self.unsettled.read(PendingSync::is_quorum_eligible)
             && self.config_check.is_compatible()

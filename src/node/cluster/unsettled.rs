@@ -1,15 +1,10 @@
-//! Tracks the vnodes that may have missed writes. The state machine
-//! ([`kvorum_anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated;
-//! requests read a lock-free flag per vnode.
-//!
-//! A replica may have a part of a transaction while it is unsettled, under repair,
-//! [out of order](super::writer_changes), or without a link to another replica. A `READONLY`
-//! connection's reads of several keys then go to their coordinator, which serves only once it has
-//! the writes of its predecessor.
+//! Tracks what this node can prove about its copies, and decides by that whether they may serve
+//! ([`Cluster::can_serve`]). The state machine ([`kvorum_anti_entropy::pending_sync`]) is behind
+//! one lock, because it is rarely updated; requests read a lock-free byte per vnode.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use crate::common::Request;
 use kvorum_anti_entropy::ownership::{Ownership, RemoteReplicas, VnodeQuorums};
@@ -18,6 +13,7 @@ use kvorum_anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_coordinator::admission::RequestTraits;
 use kvorum_coordinator::contract_table::ContractTable;
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_coordinator::replica_set::Coordination;
 use kvorum_coordinator::routing_table::RoutingTable;
 use kvorum_peer::message::CHECK_BEHIND_STREAMS;
@@ -36,10 +32,11 @@ use super::writer_changes::WriterChanges;
 #[derive(Debug)]
 pub(crate) struct UnsettledVnodes {
     pending: Mutex<PendingSync>,
-    vnodes: Box<[AtomicBool]>,
+    /// The [`Proofs`] that follow from it.
+    vnodes: Box<[AtomicU8]>,
+    /// Those of them that all vnodes share.
+    common: AtomicU8,
     is_under_repair: AtomicBool,
-    has_interrupted_repair: AtomicBool,
-    is_far_behind: AtomicBool,
     pub(crate) writers: WriterChanges,
 }
 
@@ -105,6 +102,21 @@ pub(super) fn compute_ownership(
     }
 }
 
+fn common_proofs(pending: &PendingSync) -> Proofs {
+    Proofs::NONE
+        .and_if(!pending.has_interrupted_repair(), Proofs::ALL_REPAIRED)
+        .and_if(!pending.is_far_behind(), Proofs::ALL_CAUGHT_UP)
+}
+
+fn vnode_proofs(pending: &PendingSync, vnode: VnodeId, common: Proofs) -> Proofs {
+    let is_settled = !pending.is_unsettled(vnode);
+    let is_repaired = common.covers(Proofs::ALL_REPAIRED) || !pending.is_repair_interrupted(vnode);
+    common
+        .and_if(is_settled, Proofs::SETTLED)
+        .and_if(is_repaired, Proofs::REPAIRED)
+        .and_if(is_settled || common.covers(Proofs::ALL_CAUGHT_UP), Proofs::CAUGHT_UP)
+}
+
 impl UnsettledVnodes {
     /// Creates the state before startup. `absent` lists the peers known to be down when data may
     /// have been lost.
@@ -126,41 +138,26 @@ impl UnsettledVnodes {
         let mut pending =
             PendingSync::new(peers, other_replicas, quorums, Recovery::new(timeout_ms, absent));
         pending.set_non_serving(joining, non_serving);
-        let is_unsettled = |vnode| AtomicBool::new(pending.is_unsettled(VnodeId(vnode)));
+        let common = common_proofs(&pending);
+        let proofs = |vnode| vnode_proofs(&pending, VnodeId(vnode), common).to_bits().into();
         let capacity = vnode_capacity(routes.main_vnodes());
         UnsettledVnodes {
-            vnodes: (0..capacity).map(is_unsettled).collect(),
+            vnodes: (0..capacity).map(proofs).collect(),
+            common: common.to_bits().into(),
             pending: Mutex::new(pending),
             is_under_repair: false.into(),
-            has_interrupted_repair: false.into(),
-            is_far_behind: false.into(),
             writers: WriterChanges::new(capacity),
         }
     }
 
-    /// Whether `vnode` is waiting for a peer or needs an exchange.
-    pub(crate) fn contains(&self, vnode: VnodeId) -> bool {
-        self.vnodes[vnode.index()].load(Ordering::Acquire)
+    /// The proofs that hold for all vnodes alike.
+    pub(crate) fn common_proofs(&self) -> Proofs {
+        Proofs::from_bits(self.common.load(Ordering::Acquire))
     }
 
-    /// Whether one of the first `count` vnodes is.
-    pub(crate) fn has_any_below(&self, count: u16) -> bool {
-        self.vnodes[..count.into()].iter().any(|vnode| vnode.load(Ordering::Acquire))
-    }
-
-    /// See [`PendingSync::has_interrupted_repair`].
-    pub(crate) fn has_interrupted_repair(&self) -> bool {
-        self.has_interrupted_repair.load(Ordering::Acquire)
-    }
-
-    /// See [`PendingSync::is_far_behind`].
-    pub(crate) fn is_far_behind(&self) -> bool {
-        self.is_far_behind.load(Ordering::Acquire)
-    }
-
-    /// Whether either holds, so that each request's keys decide on its admission.
+    /// Whether this node may have a part of a transaction until its repair is done.
     pub(crate) fn may_have_parts(&self) -> bool {
-        self.has_interrupted_repair() || self.is_far_behind()
+        !self.common_proofs().covers(Proofs::ALL_REPAIRED.and(Proofs::ALL_CAUGHT_UP))
     }
 
     /// Feeds the state machine a change that `begins` a repair or not, and records that before the
@@ -191,7 +188,7 @@ impl UnsettledVnodes {
 }
 
 impl Cluster {
-    /// Feeds the state machine an event that can change the flags of `vnodes` only. The caller
+    /// Feeds the state machine an event that can settle or unsettle only `vnodes`. The caller
     /// applies the returned effects.
     pub(crate) fn update_pending_sync(
         &self,
@@ -201,17 +198,37 @@ impl Cluster {
         let mut effects = Vec::new();
         let mut pending = self.unsettled.pending.lock();
         update(&mut pending, &mut effects);
-        for vnode in vnodes.map(VnodeId) {
-            let is_unsettled = pending.is_unsettled(vnode);
-            self.unsettled.vnodes[vnode.index()].store(is_unsettled, Ordering::Release);
+        let (unsettled, common) = (&self.unsettled, common_proofs(&pending));
+        // While a repair is interrupted, any event may complete a vnode.
+        let is_local = common == unsettled.common_proofs() && common.covers(Proofs::ALL_REPAIRED);
+        for vnode in if is_local { vnodes } else { 0..unsettled.vnodes.len() as u16 } {
+            let proofs = vnode_proofs(&pending, VnodeId(vnode), common);
+            unsettled.vnodes[usize::from(vnode)].store(proofs.to_bits(), Ordering::Release);
         }
-        self.unsettled.is_under_repair.store(pending.is_under_repair(), Ordering::Release);
-        self.unsettled
-            .has_interrupted_repair
-            .store(pending.has_interrupted_repair(), Ordering::Release);
-        self.unsettled.is_far_behind.store(pending.is_far_behind(), Ordering::Release);
+        unsettled.common.store(common.to_bits(), Ordering::Release);
+        unsettled.is_under_repair.store(pending.is_under_repair(), Ordering::Release);
         self.metrics.recovering_vnodes.set(pending.recovery().recovering().count() as u64);
         effects
+    }
+
+    /// Whether this node's copy of `vnode` may serve a request that `needs` these proofs. Those that
+    /// do not come from the state machine are evaluated only if they are needed.
+    #[inline(always)]
+    pub(crate) fn can_serve(&self, vnode: VnodeId, needs: Proofs) -> bool {
+        let UnsettledVnodes { vnodes, is_under_repair, writers, .. } = &self.unsettled;
+        let is_in_order = || !is_under_repair.load(Ordering::Acquire) && !writers.is_out_of_order();
+        let is_linked =
+            || self.routes.keepers(vnode).all(|it| self.routes.reachability(it).is_linked());
+        Proofs::from_bits(vnodes[vnode.index()].load(Ordering::Acquire))
+            .and_if(needs.covers(Proofs::IN_ORDER) && is_in_order(), Proofs::IN_ORDER)
+            .and_if(needs.covers(Proofs::LINKED) && is_linked(), Proofs::LINKED)
+            .covers(needs)
+    }
+
+    /// Whether it may answer a read of one key without another replica.
+    #[inline]
+    pub(crate) fn is_settled(&self, vnode: VnodeId) -> bool {
+        self.can_serve(vnode, Proofs::SETTLED)
     }
 
     /// The properties by which a client's request is routed.
@@ -226,20 +243,8 @@ impl Cluster {
     /// Whether a read at this replica could see a part of a transaction.
     fn may_see_part(&self, request: &Request<'_>) -> bool {
         let second = request.key_indexes().nth(1);
-        second.is_some_and(|second| self.may_miss_txns(self.vnode_of(request.args[second])))
-    }
-
-    /// Whether another replica of `vnode` may have transactions that no stream brings here in order.
-    fn may_miss_txns(&self, vnode: VnodeId) -> bool {
-        let unsettled = &self.unsettled;
-        unsettled.is_under_repair.load(Ordering::Acquire)
-            || unsettled.writers.is_out_of_order()
-            || self.may_miss_writes(vnode)
-    }
-
-    /// Whether another replica of `vnode` may have writes that no stream brings here.
-    pub(crate) fn may_miss_writes(&self, vnode: VnodeId) -> bool {
-        self.unsettled.contains(vnode) || self.has_unlinked_replica(vnode)
+        let vnode = second.map(|second| self.vnode_of(request.args[second]));
+        vnode.is_some_and(|vnode| !self.can_serve(vnode, Proofs::FOR_REPLICA_READ))
     }
 
     /// Whether a replica in this node's quorums has no link to it, although others may hear it.
@@ -248,18 +253,12 @@ impl Cluster {
         replicas.any(|&it| !self.routes.reachability(it).is_linked() && !self.is_confirmed_dead(it))
     }
 
-    /// Whether a replica of `vnode` has no link to this node. It may still coordinate for the others,
-    /// and then only their exchanges bring its writes.
-    pub(crate) fn has_unlinked_replica(&self, vnode: VnodeId) -> bool {
-        self.routes.keepers(vnode).any(|member| !self.routes.reachability(member).is_linked())
-    }
-
     /// The flags of a quorum round's checks in `vnode`. Only a coordinator runs transactions, and no
     /// stream helps one that is far behind.
     pub(crate) fn check_flags(&self, vnode: VnodeId) -> u8 {
         let must_order = self.routes.route(vnode).coordinator == Some(self.routes.me())
-            && self.may_miss_txns(vnode)
-            && !self.unsettled.is_far_behind();
+            && !self.can_serve(vnode, Proofs::FOR_REPLICA_READ)
+            && self.can_serve(vnode, Proofs::ALL_CAUGHT_UP);
         u8::from(must_order) * CHECK_BEHIND_STREAMS
     }
 
@@ -290,7 +289,7 @@ impl Cluster {
     pub fn unsettled_vnodes(&self) -> impl Iterator<Item = VnodeId> {
         let me = self.routes.me();
         let serves = move |vnode: &VnodeId| self.routes.is_serving(*vnode, me);
-        self.replica_vnodes().filter(serves).filter(|&vnode| self.unsettled.contains(vnode))
+        self.replica_vnodes().filter(serves).filter(|&vnode| !self.is_settled(vnode))
     }
 
     /// The number of local vnodes that are not quorum-eligible yet.

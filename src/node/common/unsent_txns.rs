@@ -96,6 +96,19 @@ impl UnsentTxns {
         }
     }
 
+    /// The same for a flush, of which even a single marker changes many keys.
+    pub(crate) fn on_flush(
+        &self,
+        batch: &mut BatchTxns,
+        records: &mut CommandRecords,
+        vnodes: &[VnodeId],
+    ) {
+        self.on_write(batch, records, vnodes);
+        if records.ends.len() == 1 && !is_txn(&records.bytes) {
+            batch.own.push(self.add(records, vnodes, Vec::new()));
+        }
+    }
+
     /// Makes the batch follow the large transactions whose keys `records` change, and returns them.
     #[cold]
     fn follow_large(&self, batch: &mut BatchTxns, records: &CommandRecords) -> Vec<u64> {

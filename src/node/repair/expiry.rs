@@ -12,7 +12,7 @@
 //! | expired | deleted once the deadline is behind |
 //! |---|---|
 //! | a key, or a part of it | the proof; until then the key is [held](HeldExpiries) |
-//! | a held key beyond the allowance | W replicas |
+//! | a held key beyond the allowance | W replicas, and a [check](Executor::check_ttls) |
 //! | a hash field | W replicas: an extension rewrites the field, which survives a concurrent delete |
 //!
 //! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. The
@@ -267,6 +267,13 @@ impl Executor {
                 return;
             }
             self.begin_expiry_round(batch, pace).await;
+            let take_newest = |max| {
+                let store = &self.engine.store;
+                store.write(vnode, now, |locked| HeldExpiries(locked).take_newest(max, KEYS_MAX))
+            };
+            let excess = held_max.map(take_newest).unwrap_or_default();
+            let is_checked =
+                self.check_ttls(batch, excess.iter().map(|it| (vnode, it.clone()))).await;
             self.update_expiry_role(batch, vnode, announced);
             let (mut seen, announces) = (HashSet::new(), *announced);
             let is_observed = batch.events.is_enabled() || self.local.blocked.any();
@@ -295,10 +302,11 @@ impl Executor {
                     for key in &keys {
                         triage.add(locked, key, false).into_iter().for_each(|at| announce(key, at));
                     }
-                    let excess =
-                        held_max.map(|max| HeldExpiries(locked).take_newest(max, KEYS_MAX));
-                    for key in excess.iter().flatten() {
-                        triage.add(locked, key, true).into_iter().for_each(|at| announce(key, at));
+                    for key in &excess {
+                        triage
+                            .add(locked, key, is_checked)
+                            .into_iter()
+                            .for_each(|at| announce(key, at));
                     }
                 });
                 if triage.unproven > 0 {

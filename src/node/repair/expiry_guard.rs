@@ -22,6 +22,7 @@ use kvorum_anti_entropy::expiry_proof::{
 use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::time::UnixMs;
 use kvorum_coordinator::data_limits::disk_claim;
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_coordinator::replica_set::Coordination;
 use kvorum_peer::message::Message;
@@ -280,7 +281,7 @@ impl ExpiryGuard {
     pub(crate) fn may_miss_ttl_changes(&self) -> bool {
         let (cluster, now) = (&self.cluster, clock::now());
         let is_in_doubt = |&vnode: &VnodeId| {
-            cluster.may_miss_writes(vnode)
+            !cluster.can_serve(vnode, Proofs::FOR_TTL)
                 && cluster.routes.is_serving(vnode, cluster.routes.me())
                 && !self.executor.groups.contains(vnode)
         };

@@ -23,6 +23,7 @@ pub(super) mod readiness;
 mod stream_barrier;
 pub(super) mod transfer;
 mod txn_resend;
+mod waivers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,6 +48,7 @@ use pending_sync::PendingSyncDriver;
 use readiness::ReadinessLog;
 use stream_barrier::StreamBarriers;
 use txn_resend::{SharedResendState, TxnResender};
+use waivers::WaiverService;
 
 /// The background work that makes replicas converge and this node quorum-eligible.
 pub struct RepairService {
@@ -59,6 +61,7 @@ pub struct RepairService {
     /// Anti-entropy.
     pub exchanges: Arc<ExchangeService>,
     pub(super) barriers: Arc<StreamBarriers>,
+    pub(super) waivers: WaiverService,
     check_replies: check_reply::HeldCheckReplies,
     resends: SharedResendState,
     /// Disputes about values that one replica omits.
@@ -108,6 +111,7 @@ impl RepairService {
         let hints = Arc::new(HandoffService::new(executor, options.hints_max));
         RepairService {
             expiry: Arc::new(ExpiryGuard::new(executor, &pending_sync, &hints)),
+            waivers: WaiverService::new(executor, &pending_sync),
             engine: executor.engine.clone(),
             cluster: cluster.clone(),
             replication: executor.replication.clone(),

@@ -62,9 +62,6 @@ impl PendingSyncDriver {
                 }
                 Effect::GapRepaired { peer, after } => self.send_settled(peer, after),
                 Effect::EligibilityChanged => self.on_eligibility_changed(),
-                Effect::VnodesSettled => {
-                    self.cluster.update_pending_sync(0..self.cluster.routes.vnodes(), |_, _| {});
-                }
                 Effect::FarBehindChanged => {
                     self.cluster.update_local_state(&self.engine);
                     self.replication.broadcast_status(&self.engine);

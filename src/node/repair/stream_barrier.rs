@@ -152,14 +152,18 @@ impl StreamBarriers {
     ) -> bool {
         self.executor.wait_for_earlier_batches().await;
         let Some(goal) = self.replication.read_stream(peer, goal) else { return true };
-        let is_behind = |stream: &ReplicationStream| {
+        let is_done = || {
             // Writes outrun the link to that region. Only exchanges bring them, and must not starve.
-            let is_overloaded = self.cluster.routes.is_async(peer)
-                && stream.has_gap()
-                && stream.backlogs_dropped() > 0;
-            stream.acked() < goal && !is_overloaded
+            let may_overload =
+                self.cluster.routes.is_async(peer) && self.replication.is_linked(peer);
+            let is_behind = |stream: &ReplicationStream| {
+                let is_overloaded =
+                    may_overload && stream.has_gap() && stream.backlogs_dropped() > 0;
+                stream.acked() < goal && !is_overloaded
+            };
+            self.replication.read_stream(peer, is_behind) != Some(true)
         };
-        wait_until(|| self.replication.read_stream(peer, is_behind) != Some(true), may_wait).await
+        wait_until(is_done, may_wait).await
     }
 
     /// Answers `peer` once `target` has this node's stream so far, and what it resends.

@@ -14,6 +14,7 @@ use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_coordinator::admission::{AdmissionError, RequestTraits};
+use kvorum_coordinator::proofs::{KeyScope, Proofs};
 use kvorum_coordinator::quorum::{EffectiveQuorum, Quorum, QuorumOverride};
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_resp::reply::Reply;
@@ -136,8 +137,7 @@ impl QuorumCoordinator {
                 return Err(Rejection::Write(error));
             }
         }
-        let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
-        let may_be_stale = || self.engine.any_vnode(request, vnode, is_unsettled);
+        let may_be_stale = || !self.has_proofs(request, vnode, Proofs::SETTLED);
         let plan =
             admission.plan(vnode, &RequestTraits { writes, ..request.traits() }, may_be_stale);
         let plan = plan.map_err(Rejection::Routing)?;
@@ -156,6 +156,13 @@ impl QuorumCoordinator {
         Ok(plan)
     }
 
+    /// Whether the copies of all vnodes that a request uses [may serve](crate::cluster::Cluster::can_serve) it.
+    #[inline]
+    fn has_proofs(&self, request: &Request<'_>, vnode: VnodeId, needs: Proofs) -> bool {
+        self.cluster.can_serve(vnode, needs)
+            && !self.engine.any_vnode(request, vnode, |it| !self.cluster.can_serve(it, needs))
+    }
+
     /// Why a request could see a part of a transaction, if it could.
     #[cold]
     fn partial_read_error(
@@ -164,8 +171,7 @@ impl QuorumCoordinator {
         vnode: VnodeId,
         quorum: EffectiveQuorum,
     ) -> Option<AdmissionError> {
-        let (unsettled, is_together) =
-            (&self.cluster.unsettled, self.cluster.is_together_at(vnode));
+        let is_together = self.cluster.is_together_at(vnode);
         let may_read_any = is_script(request) || has_unnamed_keys(request);
         let mut keys = self.engine.keys_with_vnodes(request, vnode);
         let reads_several = keys.next().is_some_and(|first| keys.any(|key| key != first))
@@ -174,10 +180,8 @@ impl QuorumCoordinator {
         if !may_read_any && (!reads_several || quorum.strict && quorum.r > 1) {
             return None;
         }
-        let is_unrepaired = |vnode| unsettled.read(|it| it.is_repair_interrupted(vnode));
-        if unsettled.has_interrupted_repair()
-            && (may_read_any && is_together || self.engine.any_vnode(request, vnode, is_unrepaired))
-        {
+        let scope = if may_read_any && is_together { KeyScope::Ring } else { KeyScope::Named };
+        if !self.has_proofs(request, vnode, scope.repaired()) {
             return Some(AdmissionError::RepairInterrupted);
         }
         // Where both sides of a partition can write, both may be behind, and neither would serve.
@@ -186,13 +190,10 @@ impl QuorumCoordinator {
             2 * w > quorum.n && self.cluster.routes.fallbacks(vnode).is_empty()
         };
         let consults_replica = !may_read_any && !request.writes() && quorum.r > 1;
-        let reads_unsettled =
-            || may_read_any || self.engine.any_vnode(request, vnode, |it| unsettled.contains(it));
-        (unsettled.is_far_behind()
-            && is_together
+        (is_together
             && is_other_side_whole
             && !consults_replica
-            && reads_unsettled())
+            && !self.has_proofs(request, vnode, scope.caught_up()))
         .then_some(AdmissionError::RepairRunning)
     }
 

@@ -77,6 +77,8 @@ impl<'r> AdmittedRequest<'r> {
         let AdmittedRequest { task, form, w: (w, _), fallbacks, operation } = self;
         let VnodeRequest { request, vnode } = task;
         local.fetch_keys(batch, task)?;
+        #[cfg(feature = "simulation")]
+        super::observer::observe(coordinator, vnode);
         let mark = out.bytes.len();
         match form {
             RequestForm::Command if request.writes() => local.write_locked(batch, task, out),

@@ -3,8 +3,10 @@
 //! A replica must not drop keys by itself: anti-entropy would restore them, or delete them
 //! everywhere. Each batch evicts before it commits, so the clients that add data pay for it. A
 //! timer evicts for the replicas that are full although their coordinators are not. A backlog
-//! that no batch has caused is evicted in short steps, between which clients are served.
+//! that no batch has caused is evicted in short steps, between which clients are served. So is
+//! everything while victims need a [check](Executor::check_ttls), because that takes a round trip.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::common::batch::Batch;
@@ -23,6 +25,9 @@ const VICTIMS_MAX: usize = 4_096;
 /// Victims per step of a backlog: about a millisecond of work. A client may wait for the steps of
 /// several tasks.
 const BACKLOG_STEP: usize = 64;
+
+/// Samples of victims that share the round trip of a check.
+const SAMPLES_PER_CHECK: usize = 8;
 
 /// Victims per batch, normally and if eviction is urgent: after a client's write, and otherwise.
 const WRITER_STEPS: (usize, usize) = (256, VICTIMS_MAX);
@@ -52,16 +57,61 @@ impl Executor {
     /// Evicts the backlogs of the node's own store, forever.
     pub(crate) async fn eviction_loop(&self) {
         let (mut batch, mut has_evicted) = (self.batch(), false);
+        let (scheduler, store) = (&self.router.scheduler, &self.engine.store);
         loop {
-            sleep(if has_evicted { STEP_PAUSE } else { POLL_INTERVAL }).await;
+            let is_busy = has_evicted || scheduler.checks_victims();
+            sleep(if is_busy { STEP_PAUSE } else { POLL_INTERVAL }).await;
             self.engine.idle.wait().await;
             has_evicted = false;
-            if self.engine.store.has_eviction_backlog() {
+            if scheduler.checks_victims() && store.needs_eviction() {
                 self.begin(&mut batch);
-                has_evicted = self.router.scheduler.evict_backlog(&mut batch);
-                // An eviction that is not committed is repeated after a restart.
-                let _ = self.commit_batch(&mut batch).await;
+                let vnodes = Vec::from_iter(self.cluster.vnodes());
+                self.evict_checked(&mut batch, &vnodes, &mut || store.exceeds_eviction_limit())
+                    .await;
+            } else if store.has_eviction_backlog() {
+                self.begin(&mut batch);
+                has_evicted = scheduler.evict_backlog(&mut batch);
+            } else {
+                continue;
             }
+            // An eviction that is not committed is repeated after a restart.
+            let _ = self.commit_batch(&mut batch).await;
+        }
+    }
+
+    /// Evicts `excess` from the node's own store, as far as the policies allow.
+    pub(crate) async fn evict_for_peers(&self, batch: &mut Batch, excess: &PeerExcess) {
+        let (scheduler, mut left) = (&self.router.scheduler, 0..excess.key_count);
+        match scheduler.checks_victims() {
+            true => self.evict_checked(batch, &excess.vnodes, &mut || left.next().is_some()).await,
+            false => scheduler.evict_for_peers(batch, excess),
+        }
+    }
+
+    /// Checks some victims of `vnodes`, and evicts them while that `is_due`. One whose TTL the check
+    /// has removed is spared.
+    async fn evict_checked(
+        &self,
+        batch: &mut Batch,
+        vnodes: &[VnodeId],
+        is_due: &mut (dyn FnMut() -> bool + Send),
+    ) {
+        let (scheduler, store, now) = (&self.router.scheduler, &self.engine.store, batch.now);
+        let vnodes = || vnodes.iter().copied().filter(|&it| scheduler.can_evict_from(it));
+        let mut victims = scheduler.with_policies(|policy_of| {
+            let sample = |_| store.choose_victims(vnodes(), now, policy_of, &mut batch.random);
+            Vec::from_iter((0..SAMPLES_PER_CHECK).flat_map(sample))
+        });
+        match vnodes().next() {
+            Some(_) => store.record_eviction_attempt(!victims.is_empty()),
+            None => store.pause_eviction(),
+        }
+        let keys = victims.iter().flat_map(|&Victim { vnode, hash, .. }| {
+            let names = store.read(vnode, now, |keys| keys.names_of(&[hash]));
+            names.into_iter().map(move |name| (vnode, name))
+        });
+        if self.check_ttls(batch, Vec::from_iter(keys)).await {
+            scheduler.evict_each(batch, |_, _| victims.pop().filter(|_| is_due()));
         }
     }
 }
@@ -78,7 +128,7 @@ impl Scheduler {
     fn evict(&self, batch: &mut Batch) -> bool {
         let (step, urgent_step) = if batch.has_writes { WRITER_STEPS } else { BYSTANDER_STEPS };
         // A client that only reads has added nothing, and its replies would wait for the WAL.
-        if !batch.has_writes && batch.events.session.is_some() {
+        if !batch.has_writes && batch.events.session.is_some() || self.checks_victims() {
             return false;
         }
         let mut counts = 0..urgent_step;
@@ -89,6 +139,10 @@ impl Scheduler {
                 && (counts.next()? < step || store.is_eviction_urgent());
             exceeds.then(|| self.next_victim(batch, policy_of)).flatten()
         })
+    }
+
+    fn checks_victims(&self) -> bool {
+        self.must_check_victims.load(Ordering::Relaxed)
     }
 
     /// Evicts one step of the store's backlog. Returns whether it evicted any key.
@@ -125,31 +179,33 @@ impl Scheduler {
         });
     }
 
+    fn with_policies<T>(&self, act: impl FnOnce(PolicyLookup<'_>) -> T) -> T {
+        let (topology, default) = (self.cluster.topology(), self.engine.eviction_policy());
+        act(&|key| match self.local.is_key_locked(key) {
+            true => EvictionPolicy::NoEviction,
+            false => topology.keyspaces().policy_of(name_of(key)).unwrap_or(default),
+        })
+    }
+
     /// Evicts the victims that `next` yields. Returns whether it evicted any.
     fn evict_each(
         &self,
         batch: &mut Batch,
         mut next: impl FnMut(&mut Batch, PolicyLookup<'_>) -> Option<Victim>,
     ) -> bool {
-        let topology = self.cluster.topology();
         if self.engine.is_loading() || self.engine.disk_error().is_some() {
             return false;
         }
-        let default = self.engine.eviction_policy();
-        let policy_of = |key: &[u8]| -> EvictionPolicy {
-            match self.local.is_key_locked(key) {
-                true => EvictionPolicy::NoEviction,
-                false => topology.keyspaces().policy_of(name_of(key)).unwrap_or(default),
-            }
-        };
         batch.grace_guard.enter();
         // An eviction is not a write of the batch's client.
         let writer = (batch.events.forwarded.take(), batch.events.session.take());
         let mut evicted = 0;
-        for _ in 0..VICTIMS_MAX {
-            let Some(victim) = next(batch, &policy_of) else { break };
-            evicted += u64::from(self.evict_victim(batch, victim, &policy_of));
-        }
+        self.with_policies(|policy_of| {
+            for _ in 0..VICTIMS_MAX {
+                let Some(victim) = next(batch, policy_of) else { break };
+                evicted += u64::from(self.evict_victim(batch, victim, policy_of));
+            }
+        });
         (batch.events.forwarded, batch.events.session) = writer;
         self.coordinator.metrics.evicted_keys.add(evicted);
         batch.evicted_count += evicted;

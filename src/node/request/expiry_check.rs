@@ -5,7 +5,8 @@
 //! extension, so N−W+1 include one. At level `quorum`, every write has such a round anyway.
 //!
 //! APPEND, RENAME and others write the TTL that they see again. So while a replica is cut off from only
-//! some nodes, and may coordinate too, any TTL is checked.
+//! some nodes, and may coordinate too, any TTL is checked. So are the keys that eviction or expiry
+//! then deletes without a proof.
 //!
 //! ```text
 //!  write ─► a replica is unlinked, or the vnode unsettled? ─► a TTL has elapsed? ─► parked
@@ -23,13 +24,17 @@ use crate::common::{Request, VnodeRequest};
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_command::table::lookup;
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_coordinator::sloppy_quorum::QuorumPlan;
 use kvorum_peer::message::forward::FwdStatus;
+use kvorum_resp::reply::Protocol;
+use kvorum_ring::database::Database;
 use kvorum_storage::store::cold_read::ReadMode;
 use kvorum_storage::store::held_expiry::{elapsed_ttl_of, has_ttl};
 use kvorum_storage::store::overflow::fetch::fetch_key;
 
+use super::Executor;
 use super::quorum::QuorumCoordinator;
 
 pub(super) const UNCHECKED_ERROR: &str =
@@ -67,34 +72,41 @@ impl ExpiryCheck {
         if !may_miss_extension(coordinator, task) {
             return false;
         }
-        let (now, hit_stats) = (batch.now, batch.hit_stats);
-        let checked_until = std::mem::replace(&mut self.begun_at, now);
-        for (vnode, key) in coordinator.engine.keys_with_vnodes(task.request, task.vnode) {
-            let elapsed = elapsed_ttl(coordinator, (vnode, key), now, ReadMode::Blocking);
-            if elapsed.is_none_or(|at| at <= checked_until) {
-                continue;
+        let checked_until = std::mem::replace(&mut self.begun_at, batch.now);
+        for key in coordinator.engine.keys_with_vnodes(task.request, task.vnode) {
+            let elapsed = elapsed_ttl(coordinator, key, batch.now, ReadMode::Blocking);
+            if elapsed.is_some_and(|at| at > checked_until) {
+                self.begin_read(coordinator, batch, key);
             }
-            let request = &Request {
-                spec: lookup(b"type").expect("a command"),
-                args: &[b"type", key],
-                slot: None,
-                // The plan raises it.
-                quorum_override: QuorumOverride { r: Some(1), w: None },
-                touches: false,
-                session_tag: None,
-                ..*task.request
-            };
-            let Some(plan) = plan_read(coordinator, VnodeRequest { request, vnode }) else {
-                continue;
-            };
-            let (sender, outcome) = oneshot::channel();
-            let read = VnodeRequest { request, vnode };
-            coordinator.begin_quorum(batch, read, &plan, ReplyTo::Task(sender));
-            let is_required = plan.effective.r <= plan.effective.w;
-            self.reads.push(ReplicaRead { outcome, is_required });
         }
-        batch.hit_stats = hit_stats;
         self.is_running()
+    }
+
+    fn begin_read(
+        &mut self,
+        coordinator: &QuorumCoordinator,
+        batch: &mut Batch,
+        (vnode, key): (VnodeId, &[u8]),
+    ) {
+        let is_strict = coordinator.cluster.quorum_of(key).is_strict();
+        let request = &Request {
+            spec: lookup(b"type").expect("a command"),
+            args: &[b"type", key],
+            database: Database::of(key),
+            slot: None,
+            protocol: Protocol::Resp2,
+            // The plan raises it. At level `quorum`, R is enough.
+            quorum_override: QuorumOverride { r: (!is_strict).then_some(1), w: None },
+            readonly: false,
+            touches: false,
+            session_tag: None,
+        };
+        let (read, hit_stats) = (VnodeRequest { request, vnode }, batch.hit_stats);
+        let Some(plan) = plan_read(coordinator, read) else { return };
+        let (sender, outcome) = oneshot::channel();
+        coordinator.begin_quorum(batch, read, &plan, ReplyTo::Task(sender));
+        batch.hit_stats = hit_stats;
+        self.reads.push(ReplicaRead { outcome, is_required: plan.effective.r <= plan.effective.w });
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -106,6 +118,32 @@ impl ExpiryCheck {
         for ReplicaRead { outcome, is_required } in self.reads.drain(..) {
             self.has_failed |= outcome.await != Ok(FwdStatus::Ok) && is_required;
         }
+    }
+}
+
+impl Executor {
+    /// Checks those of `keys` that a second coordinator may have changed, before this node deletes
+    /// them for their TTLs. Returns whether it may do so. Begins `batch` again. May block.
+    pub(crate) async fn check_ttls(
+        &self,
+        batch: &mut Batch,
+        keys: impl IntoIterator<Item = (VnodeId, Vec<u8>)>,
+    ) -> bool {
+        let mut check = ExpiryCheck::default();
+        for (vnode, key) in keys {
+            if self.cluster.may_have_second_coordinator(vnode)
+                && fetch_key(&self.engine.store, vnode, &key, ReadMode::Blocking).is_ok()
+            {
+                check.begin_read(&self.coordinator, batch, (vnode, &key));
+            }
+        }
+        if check.is_running() {
+            // Reads that are not sent fail at their deadline.
+            let _ = self.commit_batch(batch).await;
+            check.finish().await;
+            self.begin(batch);
+        }
+        !check.has_failed
     }
 }
 
@@ -163,7 +201,7 @@ fn may_miss_extension(coordinator: &QuorumCoordinator, task: VnodeRequest<'_, '_
     let (QuorumCoordinator { cluster, engine, .. }, VnodeRequest { request, vnode }) =
         (coordinator, task);
     request.writes()
-        && engine.any_vnode(request, vnode, |vnode| cluster.may_miss_writes(vnode))
+        && engine.any_vnode(request, vnode, |vnode| !cluster.can_serve(vnode, Proofs::FOR_TTL))
         && !cluster.quorum_for(request).is_strict()
         && cluster.routes.is_serving(vnode, cluster.routes.me())
 }

@@ -79,7 +79,7 @@ impl QuorumCoordinator {
             }
         };
         // Move the runtime's other tasks to another thread meanwhile.
-        block_in_place(|| {
+        let locks = block_in_place(|| {
             let marked = vnodes.iter().copied().filter(|&vnode| uses_marker(vnode));
             VnodeSet::new(marked, self.engine.store.vnode_count())
                 .prepare_flush(&self.engine.store, batch.now);
@@ -89,8 +89,16 @@ impl QuorumCoordinator {
             if self.cluster.is_together_at(*vnode) {
                 records.is_txn = true;
                 records.combine();
+                let group = self.cluster.writer_group(*vnode);
+                let ring = vnodes.iter().filter(|&&it| self.cluster.writer_group(it) == group);
+                self.local.unsent_txns.on_flush(
+                    &mut batch.txns,
+                    records,
+                    &Vec::from_iter(ring.copied()),
+                );
             }
         }
+        drop(locks);
         // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
         batch.events.on_flushed();

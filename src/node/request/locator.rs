@@ -141,7 +141,7 @@ impl KeyLocator {
         let are_alike = || {
             self.cluster.layout() == Layout::Together
                 && routes.common_replica_set().is_some()
-                && !self.cluster.unsettled.has_any_below(routes.vnodes())
+                && self.cluster.vnodes().all(|vnode| self.cluster.is_settled(vnode))
         };
         (routes.members() == 1 || are_alike())
             && !self.groups.is_any()
@@ -154,12 +154,12 @@ impl KeyLocator {
         &self,
         request: &Request<'_>,
     ) -> impl Fn(VnodeId) -> Option<MemberIndex> {
-        let (routes, unsettled) = (&self.cluster.routes, &self.cluster.unsettled);
-        let is_uniform = routes.common_replica_set().is_some() && !unsettled.contains(VnodeId(0));
+        let (cluster, routes) = (&self.cluster, &self.cluster.routes);
+        let is_uniform = routes.common_replica_set().is_some() && cluster.is_settled(VnodeId(0));
         let common = is_uniform.then(|| self.serving_node(VnodeId(0), request));
         let main_vnodes = routes.main_vnodes();
         move |vnode| match common {
-            Some(common) if vnode.0 < main_vnodes && !unsettled.contains(vnode) => common,
+            Some(common) if vnode.0 < main_vnodes && cluster.is_settled(vnode) => common,
             _ => self.serving_node(vnode, request),
         }
     }
@@ -184,7 +184,7 @@ impl KeyLocator {
         let prefers_coordinator = !request.readonly
             && self.cluster.is_together_at(vnode)
             && coordinator.is_some_and(|peer| is_eligible(&peer) && !routes.is_remote(peer));
-        if here && !prefers_coordinator && !self.cluster.unsettled.contains(vnode)
+        if here && !prefers_coordinator && self.cluster.is_settled(vnode)
             || self.cluster.key_placement().is_idle(vnode)
         {
             return Some(me);

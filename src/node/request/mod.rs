@@ -28,6 +28,8 @@ mod invoke;
 pub mod local;
 mod locator;
 mod multi_key;
+#[cfg(feature = "simulation")]
+pub mod observer;
 mod offload;
 mod parked;
 mod peer_report;

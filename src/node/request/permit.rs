@@ -13,6 +13,7 @@ use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
 use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::flags::Flag;
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_resp::reply::Reply;
 
@@ -112,7 +113,7 @@ impl Permit {
         let runs_here = routes.route(vnode).coordinator == Some(routes.me())
             && routes.is_serving(vnode, routes.me())
             && !routes.is_moving()
-            && !cluster.unsettled.may_have_parts()
+            && cluster.can_serve(vnode, Proofs::FOR_PERMIT)
             && router.local.parked.is_idle()
             && (writes || cluster.quorum_for(request).r == 1);
         if !runs_here {
@@ -135,7 +136,8 @@ impl Permit {
             && (routes.members() == 1 || routes.common_replica_set().is_some());
         let needs_precheck = plan.needs_quorum_round(writes);
         let can_precheck = writes && is_ring_wide && plan.needs_one_peer();
-        let checks_expiry = writes && !plan.effective.strict && cluster.has_unlinked_replica(vnode);
+        let checks_expiry =
+            writes && !plan.effective.strict && !cluster.can_serve(vnode, Proofs::FOR_TTL);
         (plan.fallbacks.is_empty() && (!needs_precheck || can_precheck)).then(|| Permit {
             vnodes: if is_ring_wide {
                 (VnodeId(0), VnodeId(routes.main_vnodes() - 1))
@@ -166,7 +168,7 @@ impl Permit {
         let has_vnode = |&LocatedKey { vnode, .. }: &LocatedKey<'_>| {
             (self.vnodes.0..=self.vnodes.1).contains(&vnode)
                 && !router.handover.has_queued_requests(vnode)
-                && !cluster.unsettled.contains(vnode)
+                && cluster.can_serve(vnode, Proofs::FOR_PERMIT)
         };
         (self.routes_version == cluster.routes.version()
             || self.covers_unexpired(router, keys, now))

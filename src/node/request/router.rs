@@ -155,6 +155,8 @@ impl Router {
             }
             RouteDecision::Local => self.scheduler.coordinate(batch, task, out, reply_to),
             RouteDecision::ReplicaRead => {
+                #[cfg(feature = "simulation")]
+                super::observer::observe(&self.coordinator, vnode);
                 let once = |batch: &mut Batch, out: &mut Reply| {
                     self.local.read_locally(batch, task, out).map(|()| DONE)
                 };

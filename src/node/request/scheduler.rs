@@ -8,6 +8,7 @@
 //! The node has one, and so has each `linear` group. They differ in their admission, and in that a
 //! group's requests run behind its [gate](super::group::gated).
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use crate::cluster::Cluster;
@@ -38,6 +39,8 @@ pub(crate) struct Scheduler {
     pub(super) this: Weak<Scheduler>,
     /// The keys to evict next.
     pub(super) victims: Mutex<Vec<Victim>>,
+    /// Whether a second coordinator may have removed their TTLs.
+    pub(crate) must_check_victims: AtomicBool,
     pub(super) peer_quota: Mutex<PeerQuota>,
 }
 
@@ -54,6 +57,7 @@ impl Scheduler {
             coordinator: coordinator.clone(),
             this: this.clone(),
             victims: Mutex::default(),
+            must_check_victims: AtomicBool::new(false),
             peer_quota: Mutex::default(),
         })
     }

@@ -10,7 +10,9 @@ use crate::support::filler::noise;
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, run, run_each, settle, start};
+use super::{
+    EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, random_text, run, run_each, settle, start,
+};
 
 /// Longer than the TTLs here, and the ten seconds that an expired key waits for the watermark.
 const PAST_EXPIRY: Duration = Duration::from_secs(35);
@@ -191,16 +193,51 @@ fn coordinator_evicts_no_key_whose_ttl_another_has_removed() {
             let cluster = &start(3, level, VOLATILE_CACHE);
             run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 9000");
             persist_behind_cut_link(cluster, &["kept"]);
+            let problems = run(cluster, 3, "KV.DIAGNOSE").text();
+            assert!(problems.contains("n1 has no link to n2"), "{problems}");
             write_volatile(cluster, 0..150);
-            cluster.heal();
-            settle();
-            await_equal(cluster);
+            assert_persisted_after_healing(cluster);
             assert!(info_field(cluster, 1, "evicted_keys") > 0);
-            for nth in 0..KEYS {
-                assert_eq!(run(cluster, 2, &format!("GET kept:{nth}")), Value::bulk("v"));
-            }
         }
     });
+}
+
+/// Such a cache is always near its limit, so nothing can wait for a proof.
+#[test]
+fn cache_at_maxdisk_evicts_no_key_whose_ttl_another_coordinator_has_removed() {
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let cluster = &start(3, level, &format!("{VOLATILE_CACHE} --maxdisk 4mb"));
+            run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 9000");
+            persist_behind_cut_link(cluster, &["kept"]);
+            write_volatile(cluster, 0..400);
+            assert!(info_field(cluster, 1, "expired_keys_unproven") > 100);
+            assert_persisted_after_healing(cluster);
+        }
+    });
+}
+
+#[test]
+fn coordinator_without_room_deletes_no_key_whose_ttl_another_has_removed() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "--maxmemory 1mb");
+        let value = random_text(10_000);
+        run_each(cluster, 1, 0..KEYS, &format!("SET gone:# {value} EX 30"));
+        run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 30");
+        persist_behind_cut_link(cluster, &["kept"]);
+        thread::sleep(PAST_EXPIRY);
+        assert!(info_field(cluster, 1, "expired_keys_unproven") > 0);
+        assert_persisted_after_healing(cluster);
+    });
+}
+
+fn assert_persisted_after_healing(cluster: &Cluster) {
+    cluster.heal();
+    settle();
+    await_equal(cluster);
+    for nth in 0..KEYS {
+        assert_eq!(run(cluster, 2, &format!("GET kept:{nth}")), Value::bulk("v"));
+    }
 }
 
 #[test]
@@ -264,12 +301,7 @@ fn check_bounded_without_a_proof(cluster: &Cluster, near: &[usize], away: &[usiz
     assert!(info_field(cluster, 1, "expired_keys_unproven") > 10_000);
     let problems = run(cluster, 2, "KV.DIAGNOSE").text();
     assert!(problems.contains("n1 deletes expired or evictable keys"), "{problems}");
-    cluster.heal();
-    settle();
-    await_equal(cluster);
-    for nth in 0..KEYS {
-        assert_eq!(run(cluster, 1, &format!("GET kept:{nth}")), Value::bulk("v"));
-    }
+    assert_persisted_after_healing(cluster);
 }
 
 #[test]

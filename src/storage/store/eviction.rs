@@ -58,7 +58,8 @@ pub struct Victim {
     order: EvictionOrder,
     /// Lower ranks are evicted first.
     rank: u64,
-    hash: u64,
+    /// The hash of its name.
+    pub hash: u64,
     /// The key's vnode.
     pub vnode: VnodeId,
 }

@@ -736,7 +736,7 @@ impl Store {
         now: UnixMs,
         act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
     ) -> T {
-        self.write_table(self.table_to_write(vnode), vnode, now, act)
+        self.write_table(&mut self.table_to_write(vnode), vnode, now, act)
     }
 
     /// The same, but calls `if_busy` instead if a [busy script](lock_wait) holds the vnode.
@@ -747,14 +747,14 @@ impl Store {
         if_busy: impl FnOnce() -> T,
         act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
     ) -> T {
-        let Some(locked) = self.table_to_write_unless_busy(vnode) else { return if_busy() };
-        self.write_table(locked, vnode, now, act)
+        let Some(mut locked) = self.table_to_write_unless_busy(vnode) else { return if_busy() };
+        self.write_table(&mut locked, vnode, now, act)
     }
 
     #[inline(always)]
     fn write_table<T>(
         &self,
-        mut locked: TableWriteGuard<'_>,
+        locked: &mut TableWriteGuard<'_>,
         vnode: VnodeId,
         now: UnixMs,
         act: impl FnOnce(&mut VnodeWrite<'_>) -> T,

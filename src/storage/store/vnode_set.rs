@@ -53,28 +53,29 @@ impl VnodeSet {
         &self.ascending
     }
 
-    /// Locks all members, and then changes and releases one after another. So the changes take effect
+    /// Locks all members, changes one after another, and returns the locks. So the changes take effect
     /// at one instant, although the log gets them separately. May block for long.
-    pub fn write_each(
+    pub fn write_each<'s>(
         &self,
-        store: &Store,
+        store: &'s Store,
         turn: &Mutex<()>,
         now: UnixMs,
         change: &mut dyn FnMut(VnodeId, &mut VnodeWrite<'_>),
-    ) {
+    ) -> impl Sized + use<'s> {
         // As for a script, a waiter must not keep its thread's other tasks.
-        let _long = store.enter_script();
+        let long = store.enter_script();
         let (attempt, wait) =
             (|it| store.map.try_write(it), |it| store.table_to_write_unless_busy(it));
-        let tables = loop {
+        let mut tables = loop {
             match lock_set(&self.ascending, turn, attempt, wait) {
                 Some(tables) => break tables,
                 None => pause_for_locks(),
             }
         };
-        for (&vnode, table) in self.ascending.iter().zip(tables) {
+        for (&vnode, table) in self.ascending.iter().zip(&mut tables) {
             store.write_table(table, vnode, now, |keys| change(vnode, keys));
         }
+        (tables, long)
     }
 
     /// The index of a member in that order.

@@ -18,6 +18,7 @@ use kvorum_base::time::UnixMs;
 use kvorum_causality::summary::EntrySummary;
 use kvorum_causality::watermark::Watermark;
 use kvorum_coordinator::operation::{ReplicaRequest, ReplicaResponse};
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
 use kvorum_runtime::error;
 use kvorum_runtime::task::spawn;
@@ -265,6 +266,12 @@ impl QuorumCoordinator {
             let again = self.register_rpc(batch, slab_key, rpc);
             return again.into_iter().for_each(|id| self.check_later(id, ASK_AGAIN_MS));
         };
+        // What a replica that is far behind lacks is not in flight, and its link is slow.
+        let vnode = operation.work.vnode_of(rpc.key_index);
+        let is_behind = matches!(reply, ReplicaResponse::Summary { .. })
+            && (!self.cluster.can_serve(vnode, Proofs::CAUGHT_UP)
+                || self.cluster.is_far_behind(peer));
+        let rpc = if is_behind { rpc.without_retries() } else { rpc };
         self.update_operation(batch, slab_key, &mut operation, |machine, effects| {
             machine.on_response(rpc, reply, effects);
         });

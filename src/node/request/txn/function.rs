@@ -51,7 +51,7 @@ impl Scripting {
         let is_serving =
             routes.is_serving(vnode, me) && routes.reachability(me).is_quorum_eligible();
         let is_in_group = self.cluster.is_default_linear();
-        if is_in_group || !is_serving || self.cluster.unsettled.contains(vnode) {
+        if is_in_group || !is_serving || !self.cluster.is_settled(vnode) {
             return LibraryVersion::Remote(batch.monotonic);
         }
         self.engine.store.read_unless_busy(
