@@ -76,7 +76,7 @@ fn run_client(at: SocketAddr, writes: bool, judge: &RefCell<Judge>, is_over: &At
             let [from, to] = [(); 2].map(|()| account(fastrand::usize(..ACCOUNTS)));
             let padding = String::from_iter((0..200).map(|_| fastrand::alphanumeric()));
             let commands = format!(
-                "MULTI,SET {left} {padding},DECRBY {from} {txn},INCRBY {to} {txn},SET {right} 1,\
+                "SET plain:{txn} 1,MULTI,SET {left} {padding},DECRBY {from} {txn},INCRBY {to} {txn},SET {right} 1,\
                  SET last:{txn} 1,DEL last:{},EXEC",
                 txn.saturating_sub(9)
             );
