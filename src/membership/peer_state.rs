@@ -77,6 +77,9 @@ pub struct PeerStateMachine {
     reported_ineligible: bool,
     caught_up: bool,
     may_have_coordinated: bool,
+    /// When its last link ended, and whether it had said goodbye.
+    link_end: Option<(MonotonicMs, bool)>,
+    crashed_at: Option<MonotonicMs>,
 }
 
 impl PeerStateMachine {
@@ -95,6 +98,8 @@ impl PeerStateMachine {
             reported_ineligible: false,
             caught_up: false,
             may_have_coordinated: false,
+            link_end: None,
+            crashed_at: None,
         }
     }
 
@@ -107,6 +112,11 @@ impl PeerStateMachine {
     /// coordinator, but cannot be sent requests.
     pub fn is_linked(&self) -> bool {
         self.linked
+    }
+
+    /// When the link to an earlier process ended that may have lost writes since.
+    pub fn crashed_at(&self) -> Option<MonotonicMs> {
+        self.crashed_at
     }
 
     /// Whether the peer may be serving, but stays out of the routes until its heartbeats are back.
@@ -134,6 +144,11 @@ impl PeerStateMachine {
         let previous = self.incarnation.replace(incarnation);
         let waited_for = self.status == PeerStatus::Up && previous == Some(incarnation);
         self.may_have_coordinated = self.status != PeerStatus::Down || !lossy;
+        if let Some((at, is_clean)) = self.link_end.filter(|_| previous != Some(incarnation))
+            && (lossy || !is_clean)
+        {
+            self.crashed_at = Some(at);
+        }
         self.linked = true;
         self.reported_ineligible = false;
         self.refused = false;
@@ -156,6 +171,9 @@ impl PeerStateMachine {
     pub fn on_link_lost(&mut self, now: MonotonicMs) {
         // A repeated notification must not restart the timeout.
         let was_linked = std::mem::replace(&mut self.linked, false);
+        if was_linked {
+            self.link_end = Some((now, false));
+        }
         if was_linked && self.status == PeerStatus::Up {
             self.lost_at = Some(now);
         }
@@ -164,7 +182,7 @@ impl PeerStateMachine {
 
     /// The link was closed because the peer announced its shutdown.
     pub fn on_goodbye(&mut self, now: MonotonicMs) {
-        (self.linked, self.declared_dead) = (false, true);
+        (self.linked, self.declared_dead, self.link_end) = (false, true, Some((now, true)));
         self.reevaluate(now);
     }
 

@@ -311,6 +311,11 @@ impl Cluster {
         self.members.entries[usize::from(peer)].lock().state.is_suspicion_enough()
     }
 
+    /// See [`PeerStateMachine::crashed_at`].
+    pub(crate) fn crashed_at(&self, peer: MemberIndex) -> Option<MonotonicMs> {
+        self.members.entries[usize::from(peer)].lock().state.crashed_at()
+    }
+
     /// Whether this node has declared `peer` dead.
     pub(crate) fn has_declared_dead(&self, peer: MemberIndex) -> bool {
         let entry = self.members.entries[usize::from(peer)].lock();

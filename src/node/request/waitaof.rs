@@ -187,8 +187,15 @@ impl Executor {
         let is_answered_for =
             |node| sent.iter().all(|it| it.node == node || !it.linked.contains(node));
         let w = writes.min_w.unwrap_or(self.cluster.quorum().w);
-        if !routes.all_members().filter(|&it| failed.contains(it)).all(is_answered_for)
-            || self.cluster.used_vnodes().filter(counts).any(|it| self.may_have_lost(it, failed, w))
+        let is_silent = |&node: &MemberIndex| sent.iter().all(|it| it.node != node);
+        let may_have_lost = |vnode| self.may_have_lost(vnode, failed, w);
+        if !routes
+            .all_members()
+            .filter(|&it| failed.contains(it))
+            .filter(is_silent)
+            .all(is_answered_for)
+            || failed != MemberSet::default()
+                && self.cluster.used_vnodes().filter(counts).any(may_have_lost)
         {
             return 0;
         }
@@ -200,24 +207,25 @@ impl Executor {
         self.cluster.used_vnodes().filter(counts).map(disks).min().unwrap_or_default()
     }
 
-    /// The members that are down, and whose link has ended after `time`.
+    /// The members whose link has ended after `time`, and that are down or have crashed.
     fn failed_since(&self, time: Option<MonotonicMs>) -> MemberSet {
-        let (routes, Some(time)) = (&self.cluster.routes, time) else {
-            return MemberSet::default();
+        let (cluster, routes) = (&self.cluster, &self.cluster.routes);
+        let down_since = |peer| {
+            let since = cluster.unsettled.read(|it| it.recovery().absent_since(routes.node(peer)));
+            since.filter(|_| routes.reachability(peer) == Reachability::Down)
         };
-        let down = self.cluster.peers().filter(|&it| routes.reachability(it) == Reachability::Down);
-        self.cluster.unsettled.read(|pending| {
-            down.filter(|&it| pending.recovery().absent_since(routes.node(it)) >= Some(time))
-                .collect()
-        })
+        let has_failed = |&it: &MemberIndex| down_since(it).max(cluster.crashed_at(it)) >= time;
+        cluster.peers().filter(|_| time.is_some()).filter(has_failed).collect()
     }
 
     /// Whether a write to `vnode` may be only on members that have `failed`: on one that may have
     /// coordinated it, and on those that have acknowledged it.
     fn may_have_lost(&self, vnode: VnodeId, failed: MemberSet, w: u8) -> bool {
         let routes = &self.cluster.routes;
-        let is_down = |node: &&MemberIndex| routes.reachability(**node) == Reachability::Down;
-        let mut coordinators = routes.order(vnode).iter().take_while(is_down);
+        let was_down = |node: &&MemberIndex| {
+            failed.contains(**node) || routes.reachability(**node) == Reachability::Down
+        };
+        let mut coordinators = routes.order(vnode).iter().take_while(was_down);
         coordinators.any(|node| {
             let group = routes.quorum_groups(vnode).find(|group| group.contains(node));
             let copies = group.into_iter().flatten().filter(|&&it| failed.contains(it));

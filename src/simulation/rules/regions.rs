@@ -172,3 +172,17 @@ fn wait_counts_no_replica_for_a_write_that_may_be_lost_with_the_home() {
         assert_eq!(wait_for(&mut client, 2), 2);
     });
 }
+
+#[test]
+fn wait_counts_no_replica_for_a_write_that_the_home_may_have_lost_in_a_restart() {
+    simulate(|| {
+        let cluster = &mut start("");
+        let mut client = cluster.client(4);
+        assert_eq!(client.run("SET order 1").unwrap(), Value::ok());
+        [1, 2, 3].into_iter().for_each(|node| cluster.lose_unsynced(node));
+        [1, 2, 3].into_iter().for_each(|node| cluster.launch(node));
+        settle();
+        cluster.await_settled();
+        assert_eq!(wait_for(&mut client, 2), 1);
+    });
+}
