@@ -92,15 +92,15 @@ impl WaiverService {
 
     /// Ends a wait without its proof, and logs and counts that.
     fn waive(&self, waiver: Waiver) {
-        let Executor { cluster, metrics, .. } = &*self.executor;
+        let Executor { cluster, groups, metrics, .. } = &*self.executor;
         let (routes, now) = (&cluster.routes, cluster.monotonic_now());
-        let coordinates = |member| {
-            cluster.used_vnodes().any(|vnode| routes.route(vnode).coordinator == Some(member))
-        };
         // Every failure has a failover, but only that of a coordinator passes a role on.
+        let mut vnodes = cluster.used_vnodes().filter(|&vnode| !groups.contains(vnode));
         let guards_role = match waiver {
-            Waiver::Fence(lost) | Waiver::CatchUp(lost) => coordinates(lost),
-            _ => true,
+            Waiver::Fence(lost) | Waiver::CatchUp(lost) => {
+                vnodes.any(|vnode| routes.route(vnode).coordinator == Some(lost))
+            }
+            _ => vnodes.next().is_some(),
         };
         let cause = match waiver {
             Waiver::StepDown(peer) => {

@@ -330,9 +330,11 @@ impl Run {
     }
 
     fn rules(&self, round: Option<&Round>) -> Rules {
-        let has_pause = round.is_some_and(|round| round.faults.contains(&Fault::Pause));
+        // Behind a bridge, a node has links to a majority, so its writes in flight await a leader.
+        let may_wait =
+            |it: &Round| it.faults.iter().any(|it| [Fault::Pause, Fault::Bridge].contains(it));
         let reply_within = match self.load {
-            _ if has_pause || round.is_some_and(Round::has_stall) => REPLY_TIMEOUT,
+            _ if round.is_some_and(|it| may_wait(it) || it.has_stall()) => REPLY_TIMEOUT,
             Some(_) => REPLY_WITHIN.max(resume_within()),
             None => REPLY_WITHIN,
         };
