@@ -2,17 +2,19 @@
 //!
 //! Each start creates the symbolic link `stamp` again, and `life` records its inode number and birth
 //! time. No program can set those, and a change of owner, mode or label leaves them. It is a link
-//! because a copy over the old files replaces a link, but writes into a regular file. Only a snapshot
-//! of the whole file system has the same stamp.
+//! because `cp` over the old files replaces a link, but writes into a regular file. `rsync` keeps the
+//! link and replaces the files that differ, which are then born after their last modification. Only a
+//! snapshot of the whole file system leaves no such trace.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use kvorum_runtime::if_simulated;
 
 use super::dir_lock::LOCK;
+use super::{FILE, GROUPS_DIR};
 
 const STAMP: &str = "stamp";
 
@@ -22,6 +24,23 @@ pub(super) fn read(dir: &Path) -> Option<String> {
     let status = fs::symlink_metadata(dir.join(STAMP)).ok()?;
     let born_at = status.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
     Some(format!("{}-{}", status.ino(), born_at.as_nanos()))
+}
+
+/// Whether the state file or a log file was copied into `dir` since it got its stamp.
+pub(super) fn has_copied_files(dir: &Path) -> bool {
+    if_simulated!(false);
+    let stamped_at = fs::symlink_metadata(dir.join(STAMP)).and_then(|status| status.created());
+    stamped_at
+        .is_ok_and(|at| [FILE, "log", GROUPS_DIR].iter().any(|it| is_copied(&dir.join(it), at)))
+}
+
+fn is_copied(path: &Path, since: SystemTime) -> bool {
+    let Ok(status) = fs::symlink_metadata(path) else { return false };
+    if status.is_dir() {
+        let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
+        return entries.any(|entry| is_copied(&entry.path(), since));
+    }
+    matches!((status.created(), status.modified()), (Ok(born), Ok(modified)) if born > since.max(modified))
 }
 
 /// Gives `dir` a new stamp, if its file system allows that. The next sync of `dir` makes it durable.

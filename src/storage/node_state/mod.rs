@@ -166,7 +166,10 @@ impl NodeState {
             before.as_ref().map_or(StartHistory::without_nonces(0), |state| state.starts.clone());
         let recorded_stamp = before.as_ref().and_then(|state| state.stamp.as_ref());
         let is_copy = match &directory.birth_stamp {
-            Some(stamp) => Some(birth_stamp::read(dir).as_ref() != Some(stamp)),
+            Some(stamp) => Some(
+                birth_stamp::read(dir).as_ref() != Some(stamp)
+                    || birth_stamp::has_copied_files(dir),
+            ),
             None => recorded_stamp.map(|stamp| *stamp != lock.previous_stamp),
         };
         let has_inherited_actor =

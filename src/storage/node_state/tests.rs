@@ -344,12 +344,17 @@ fn run_in(dir: &Path, script: &str) {
 }
 
 #[test]
-fn only_another_birth_stamp_makes_a_directory_a_copy() {
+fn only_replaced_files_make_a_directory_a_copy() {
     let cases = [
         ("chmod -R u+w data; chown -R $(id -u) data; touch data/lock", false),
         ("mv data moved; mv moved data", false),
         ("cp -a data copy; rm -r data; mv copy data", true),
         ("cp -a data copy; ln -P data/stamp old; cp -a copy/. data", true),
+        // As rsync replaces a file, once the file system's clock has ticked.
+        (
+            "until touch new; [ new -nt data/life ]; do :; done; cp -p data/life it; mv it data/life",
+            true,
+        ),
     ];
     for (script, is_copy) in cases {
         let parent = tempfile::tempdir().unwrap();
@@ -357,6 +362,8 @@ fn only_another_birth_stamp_makes_a_directory_a_copy() {
         open_state(&dir).unwrap().record_lineage(Lineage::default(), Hlc::ZERO).unwrap();
         run_in(parent.path(), script);
         assert_eq!(open_state(&dir).unwrap().lineage().is_intact(), !is_copy, "{script}");
+        open_state(&dir).unwrap().record_lineage(Lineage::default(), Hlc::ZERO).unwrap();
+        assert!(open_state(&dir).unwrap().lineage().is_intact(), "again after {script}");
     }
 }
 
