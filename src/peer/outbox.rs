@@ -123,6 +123,9 @@ struct OutboxQueue {
     /// When the writer's timer fires. It outlives the changes that it was set for, so that later ones
     /// need not wake the writer.
     timer: Option<Instant>,
+    /// Whether the peer had the whole backlog at its last acknowledgement. All of it may be
+    /// acknowledged before its end is sent.
+    was_caught_up: bool,
     /// Counts of the runs appended, taken by the writer, and sent.
     runs: RunCounters,
 }
@@ -215,6 +218,7 @@ impl Outbox {
     pub fn new(bytes_max: usize, frame_size_max: usize) -> Outbox {
         let stream = Some(ReplicationStream::live(BacklogLimits::default()));
         let queue = OutboxQueue {
+            was_caught_up: false,
             stream,
             is_writer_asleep: false,
             closed: None,
@@ -418,6 +422,7 @@ impl Outbox {
             in_flight.pop_front();
             rate_limiter.on_ack(cost, at.elapsed());
         }
+        let was_caught_up = mem::replace(&mut queue.was_caught_up, is_caught_up) && was_caught_up;
         queue.update_queue_depth();
         if needs_ack {
             // The next data was waiting for this acknowledgement.
