@@ -25,6 +25,9 @@
 //! since each wakes both ends and costs system calls, WAL writes and a response. So an allowance
 //! below a [`SEND_QUANTUM`] waits for more.
 //!
+//! **Narrow links.** If even the minimum rate builds a long queue, in which the clients' writes
+//! wait too, the window is halved instead.
+//!
 //! **Deletes.** A returning peer keeps every tombstone of a vnode until that is repaired. So the
 //! repair keeps pace with the deletes, however busy the peer is.
 //!
@@ -55,6 +58,9 @@ pub(crate) const ENTRY_COST: usize = 256;
 /// How much longer than the base latency data may be in flight at full rate, in microseconds. A WAL
 /// sync takes time.
 const WINDOW_SLACK_US: u64 = 20_000;
+
+/// A round that takes this much longer than expected has met a long queue, in microseconds.
+const LONG_QUEUE_US: u64 = 100_000;
 
 /// The base latency is measured again after this long, so that it adapts to a slower network path.
 const BASE_LATENCY_WINDOW_MS: u64 = 60_000;
@@ -138,6 +144,8 @@ pub struct RateController {
     refilled_at: Option<MonotonicMs>,
     /// The cost sent and not yet acknowledged.
     in_flight: usize,
+    /// The limit of the window, since a long queue was met.
+    window_max: usize,
     base_latency: Option<BaseLatency>,
     round: LatencyRound,
     latency_us: u64,
@@ -159,6 +167,7 @@ impl RateController {
             tokens: 0,
             refilled_at: None,
             in_flight: 0,
+            window_max: usize::MAX,
             base_latency: None,
             round: LatencyRound::default(),
             latency_us: 0,
@@ -193,7 +202,7 @@ impl RateController {
     fn window(&self) -> usize {
         let window_us = u128::from(self.base_latency_us().min(1_000_000) + WINDOW_SLACK_US);
         let window = u128::from(self.rate) * window_us / 1_000_000;
-        usize::try_from(window).unwrap_or(usize::MAX).max(BURST_MIN)
+        usize::try_from(window).unwrap_or(usize::MAX).min(self.window_max).max(BURST_MIN)
     }
 
     /// Milliseconds until something may be sent, unless an acknowledgement arrives earlier.
@@ -238,9 +247,15 @@ impl RateController {
         self.latency_us = self.round.total_us / self.round.samples;
         let expected_us = (self.round.transfer_us / self.round.samples).saturating_add(base_us);
         if self.latency_us > (base_us / 2).max(SLACK_US).saturating_add(expected_us) {
+            if self.rate == self.options.rate_min && self.latency_us - expected_us > LONG_QUEUE_US {
+                self.window_max = self.window() / 2;
+            }
             self.set_rate(self.rate / 2);
         } else if self.round.was_saturated {
             self.set_rate(self.rate.saturating_add((self.rate / 8).max(1)));
+        }
+        if self.latency_us < expected_us.saturating_add(LONG_QUEUE_US / 2) {
+            self.window_max = self.window_max.saturating_add(self.window_max / 8);
         }
         self.round = LatencyRound { started_at: now, ..LatencyRound::default() };
     }
