@@ -11,6 +11,7 @@ use crate::request::group::{LinearGroup, LinearGroups};
 use kvorum_base::id::{MemberIndex, NodeId, Slot, VnodeId};
 use kvorum_base::time::UnixMs;
 use kvorum_command::spec::ExecKind;
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_coordinator::replica_set::Coordination;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_ring::layout::Layout;
@@ -184,7 +185,14 @@ impl KeyLocator {
         let prefers_coordinator = !request.readonly
             && self.cluster.is_together_at(vnode)
             && coordinator.is_some_and(|peer| is_eligible(&peer) && !routes.is_remote(peer));
-        if here && !prefers_coordinator && self.cluster.is_settled(vnode)
+        // A repair may have brought a part of a transaction or flush.
+        let needs = match self.cluster.is_together_at(vnode)
+            && coordinator.is_some_and(|it| is_eligible(&it))
+        {
+            true => Proofs::SETTLED.and(Proofs::IN_ORDER),
+            false => Proofs::SETTLED,
+        };
+        if here && !prefers_coordinator && self.cluster.can_serve(vnode, needs)
             || self.cluster.key_placement().is_idle(vnode)
         {
             return Some(me);
