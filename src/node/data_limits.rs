@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_coordinator::data_limits::{DataLimits, head_start};
+use kvorum_coordinator::proofs::Proofs;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_membership::member_settings::{MemberSettings, higher_limit, is_clearly_lower};
 use kvorum_membership::usage::MemberUsage;
@@ -46,6 +47,8 @@ pub struct DataLimiter {
     gc: Arc<GcService>,
     expiry: Arc<ExpiryGuard>,
     eviction_wait: Mutex<Option<EvictionWait>>,
+    /// Whether a `volatile-*` policy evicts keys, or soon will.
+    evicts_by_ttl: AtomicBool,
     /// The settings of all members.
     pub settings: AgreedSettings,
     /// Whether the node holds too much, and has no key left that it may evict itself.
@@ -61,6 +64,7 @@ impl DataLimiter {
             gc: repair.gc.clone(),
             expiry: repair.expiry.clone(),
             eviction_wait: Mutex::default(),
+            evicts_by_ttl: AtomicBool::new(false),
             settings: AgreedSettings::new(
                 &executor.engine,
                 &executor.cluster,
@@ -127,6 +131,8 @@ impl DataLimiter {
             }
             self.needs_peer_eviction.store(false, Ordering::Relaxed);
             self.poll_eviction_wait(false, false, limits);
+            self.evicts_by_ttl.store(false, Ordering::Relaxed);
+            self.update_unseen_evictions();
             return;
         }
 
@@ -155,6 +161,8 @@ impl DataLimiter {
         let has_excess = memory > memory_max || log > log_max;
         let depends_on_ttls = evicts && policies.iter().any(|it| it.order(true) != it.order(false));
         let awaits_proof = self.poll_eviction_wait(depends_on_ttls, has_excess, limits);
+        self.evicts_by_ttl.store(depends_on_ttls && is_near, Ordering::Relaxed);
+        self.update_unseen_evictions();
         let must_evict = evicts && !is_stalled && !awaits_proof && has_excess;
         self.needs_peer_eviction.store(must_evict && self.is_out_of_victims(), Ordering::Relaxed);
         let has_order = |order| policies.iter().any(|policy| policy.order(true) == Some(order));
@@ -184,6 +192,21 @@ impl DataLimiter {
             store.set_over_disk_limit(limits.exceeds_disk(log, paged));
             store.track_accesses((has_lru || has_lfu).then_some(size.keys), !has_lru || has_lfu);
         }
+    }
+
+    /// Tells the store of which vnodes an absent replica may have evicted keys that are still here.
+    /// Where writes need not meet, a PERSIST that rewrote the value could overwrite one.
+    pub(crate) fn update_unseen_evictions(&self) {
+        let cluster = &self.cluster;
+        let is_in_doubt = |&vnode: &VnodeId| {
+            !cluster.can_serve(vnode, Proofs::FOR_TTL)
+                && cluster.strictest_at(vnode).w_min() > 1
+                && !cluster.routes.is_home_any(vnode)
+        };
+        let vnodes = self.evicts_by_ttl.load(Ordering::Relaxed).then(|| cluster.replica_vnodes());
+        self.engine
+            .store
+            .set_unseen_evictions(vnodes.into_iter().flatten().filter(is_in_doubt).collect());
     }
 
     /// Whether eviction from the node's own store [waits for a proof](eviction_wait). All policies

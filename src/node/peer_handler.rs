@@ -230,6 +230,7 @@ impl PeerHandler for NodePeerHandler {
             true => peer.on_goodbye(now),
             false => peer.on_link_lost(now),
         });
+        node.limiter.update_unseen_evictions();
         if node.cluster.has_declared_dead(index) {
             node.repair.on_peer_dead(index);
         }

@@ -139,6 +139,11 @@ pub trait KeyReader {
         self.history(key).map(|entry| entry.context().vector_dots()).unwrap_or_default()
     }
 
+    /// Whether an absent node may have evicted `key` for its TTL, without having told anyone.
+    fn may_be_evicted(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// The author of the writes that the command requests.
     fn actor(&self) -> Actor {
         Actor(0)

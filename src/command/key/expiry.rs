@@ -10,6 +10,9 @@ use crate::spec::event::{DEL, EXPIRE, PERSIST};
 use crate::spec::parse::{is_keyword, parse_i64};
 use kvorum_base::time::UnixMs;
 use kvorum_value::mutation::Mutation;
+use kvorum_value::view::KeyView;
+
+use super::copy_mutation;
 
 /// The NX, XX, GT and LT conditions of EXPIRE on the key's current TTL.
 #[derive(Clone, Copy, Default)]
@@ -140,9 +143,19 @@ pub fn pexpiretime(call: &mut CommandContext<'_, '_>) {
 /// `PERSIST key`.
 pub fn persist(call: &mut CommandContext<'_, '_>) {
     let key = call.args[1];
-    let expires = call.views.view(key).is_some_and(|view| view.expire_at.is_some());
-    if expires {
-        call.mutations.push((key, Mutation::Expire(None), PERSIST));
+    let view = call.views.view(key).filter(|view| view.expire_at.is_some());
+    call.reply.integer(i64::from(view.is_some()));
+    if let Some(view) = view {
+        call.mutations.push((key, persist_mutation(call, key, view), PERSIST));
     }
-    call.reply.integer(i64::from(expires));
+}
+
+/// Removes the TTL of `view`. Only a new write of the value outlives a concurrent eviction.
+fn persist_mutation<'a>(
+    call: &CommandContext<'_, '_>,
+    key: &[u8],
+    view: KeyView<'_>,
+) -> Mutation<'a> {
+    let rewrite = || copy_mutation(call, key, &KeyView { expire_at: None, ..view }).ok();
+    call.views.may_be_evicted(key).then(rewrite).flatten().unwrap_or(Mutation::Expire(None))
 }

@@ -290,7 +290,13 @@ pub(crate) fn getex(call: &mut CommandContext<'_, '_>) {
                 })
             }
             None if options.persist && view.expire_at.is_some() => {
-                Some((Mutation::Expire(None), PERSIST))
+                // As for PERSIST, only a new write of the value outlives a concurrent eviction.
+                let rewrite =
+                    || Mutation::Put { value: string.to_vec().into(), expire: Expire::Clear };
+                Some((
+                    call.views.may_be_evicted(key).then(rewrite).unwrap_or(Mutation::Expire(None)),
+                    PERSIST,
+                ))
             }
             None => None,
         };

@@ -201,6 +201,10 @@ impl KeyReader for CopiesAndLocal<'_> {
         self.reader_of(key).history(key)
     }
 
+    fn may_be_evicted(&self, key: &[u8]) -> bool {
+        self.local.may_be_evicted(key)
+    }
+
     fn actor(&self) -> Actor {
         self.local.actor()
     }

@@ -90,6 +90,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         self.views.version_vector(key)
     }
 
+    fn may_be_evicted(&self, key: &[u8]) -> bool {
+        self.views.may_be_evicted(key)
+    }
+
     fn actor(&self) -> Actor {
         self.views.actor()
     }

@@ -217,6 +217,50 @@ fn cache_at_maxdisk_evicts_no_key_whose_ttl_another_coordinator_has_removed() {
     });
 }
 
+/// n1 evicts for writes that are on their way when it fails. Nobody hears of that until it returns.
+#[test]
+fn persist_outlives_an_eviction_that_no_other_replica_has_seen() {
+    simulate(|| {
+        for is_killed in [false, true] {
+            let cluster = &mut start(3, EVENTUAL, VOLATILE_CACHE);
+            let value = random_text(10_000);
+            for nth in 0..60 {
+                run(cluster, 1, &format!("SET string:{nth} {value} EX 9000"));
+                run(cluster, 1, &format!("HSET hash:{nth} field {value}"));
+                run(cluster, 1, &format!("EXPIRE hash:{nth} 9000"));
+            }
+            settle();
+            let before = info_field(cluster, 1, "evicted_keys");
+            cluster.stall(&[1], &[2, 3]);
+            let mut clients = Vec::from_iter((0..30).map(|_| cluster.client(1)));
+            for (nth, client) in clients.iter_mut().enumerate() {
+                client.send(&["SET", &format!("page:{nth}"), &value, "EX", "9000"]).unwrap();
+            }
+            thread::sleep(Duration::from_millis(200));
+            assert!(info_field(cluster, 1, "evicted_keys") > before);
+            cluster.partition(&[1], &[2, 3]);
+            if is_killed {
+                cluster.kill(1);
+            }
+            settle();
+            let keys = (0..60).flat_map(|nth| [format!("string:{nth}"), format!("hash:{nth}")]);
+            let is_persisted =
+                |key: &String| run(cluster, 2, &format!("PERSIST {key}")) == Value::Integer(1);
+            let kept = Vec::from_iter(keys.filter(is_persisted));
+            assert!(kept.len() > 40, "{kept:?}");
+            cluster.heal();
+            if is_killed {
+                cluster.restart(1);
+            }
+            settle();
+            await_equal(cluster);
+            for key in kept {
+                assert_eq!(run(cluster, 3, &format!("TTL {key}")), Value::Integer(-1), "{key}");
+            }
+        }
+    });
+}
+
 #[test]
 fn coordinator_without_room_deletes_no_key_whose_ttl_another_has_removed() {
     simulate(|| {

@@ -9,6 +9,7 @@
 //! Eviction need not keep up with a burst, or even succeed: whatever exceeds the budget is
 //! [spilled](super::spill), as without a policy.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
@@ -23,6 +24,7 @@ use kvorum_base::id::{Actor, VnodeId};
 use kvorum_base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
 use kvorum_base::time::UnixMs;
 use kvorum_ring::database::{Database, flush_marker_scope, name_of};
+use kvorum_runtime::lock::Mutex;
 use kvorum_value::mutation::Mutation;
 
 use super::Store;
@@ -120,6 +122,8 @@ pub(super) struct EvictionState {
     access_table_bytes: AtomicUsize,
     is_by_use: AtomicBool,
     is_over_disk_limit: AtomicBool,
+    /// The vnodes of which an absent replica may have evicted keys.
+    unseen: Mutex<BTreeSet<VnodeId>>,
     /// 0 without `maxdisk`.
     disk_per_lane: AtomicUsize,
     /// 0 without `maxdisk`.
@@ -150,6 +154,16 @@ impl EvictionState {
 }
 
 impl Store {
+    /// Sets the vnodes of which an absent replica may have evicted keys that are still here.
+    pub fn set_unseen_evictions(&self, vnodes: BTreeSet<VnodeId>) {
+        *self.eviction.unseen.lock() = vnodes;
+    }
+
+    pub(super) fn may_be_evicted(&self, key: &[u8]) -> bool {
+        let unseen = self.eviction.unseen.lock();
+        !unseen.is_empty() && unseen.contains(&self.vnode_of(key))
+    }
+
     /// Measures the data. `spills` is as in [`EvictionLimit`].
     pub fn measure(&self, spills: bool) -> StoreSize {
         let (mut keys, mut blocks, mut log) = (0, 0, 0);

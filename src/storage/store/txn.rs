@@ -705,6 +705,10 @@ impl KeyReader for TxnGuard<'_> {
         self.read(key).map(|keys| keys.version_vector(key)).unwrap_or_default()
     }
 
+    fn may_be_evicted(&self, key: &[u8]) -> bool {
+        self.store.may_be_evicted(key)
+    }
+
     fn actor(&self) -> Actor {
         self.store.actor()
     }

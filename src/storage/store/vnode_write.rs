@@ -196,6 +196,10 @@ impl KeyReader for VnodeWrite<'_> {
         self.read().version_vector(key)
     }
 
+    fn may_be_evicted(&self, key: &[u8]) -> bool {
+        self.store.may_be_evicted(key)
+    }
+
     fn actor(&self) -> Actor {
         self.store.actor()
     }
