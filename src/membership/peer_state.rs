@@ -16,7 +16,8 @@
 //!
 //! A restarted process knows that it was offline, and does not report itself eligible before it has
 //! synced with all reachable peers, so its report proves that it has caught up. A process that was
-//! merely cut off does not know what it missed, so this node must have brought it up to date.
+//! merely cut off does not know what it missed, so this node must have brought it up to date, or
+//! have shown it the gap, after which it yields by itself.
 //!
 //! A link that is lost and restored within the timeout, to the same incarnation, changes nothing:
 //! requests in flight fail, but no failover happens.

@@ -787,6 +787,9 @@ impl Node {
             self.cluster.on_step_back_request(peer);
         }
         self.repair.update_peer_state(peer, |peer, now| peer.on_status(status.is_eligible, now));
+        if status.repair.is_far_behind {
+            self.repair.check_caught_up(peer);
+        }
         self.topology.on_topology_status(peer, status);
         self.cluster.mark_contacted(peer);
         if status.is_eligible {

@@ -503,6 +503,15 @@ impl ReplicationStream {
         }
     }
 
+    /// Drops a backlog that is being resent, if more than a window of it is left. New changes are
+    /// then acknowledged ahead of its repair.
+    pub fn skip_long_backlog(&mut self) {
+        let is_resending = matches!(self.phase, StreamPhase::Resuming { .. });
+        if is_resending && self.retained_bytes > 2 * RESUME_WINDOW_BYTES {
+            self.drop_backlog();
+        }
+    }
+
     fn drop_backlog(&mut self) {
         self.backlogs_dropped += 1;
         self.record_gap();

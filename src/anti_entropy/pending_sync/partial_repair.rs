@@ -23,8 +23,8 @@ use super::{
     Effect, PeerSync, PendingSync, StreamState, SyncSeq, schedule_exchange, schedule_sync,
 };
 
-/// A returning node that is needed first tries for this long to finish its exchanges.
-const NEEDED_WAIT_MS: u64 = 1_000;
+/// A returning node that is needed first tries for this long to get all that it lacks.
+pub const NEEDED_WAIT_MS: u64 = 1_000;
 
 /// What a node tells its peers about its worth as a source of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -131,11 +131,15 @@ impl RepairService {
         self.pending_sync.update(|pending, out| pending.on_stream_mismatch(peer, out));
     }
 
-    /// Makes `peer` quorum-eligible once it has everything that it missed.
+    /// Makes `peer` quorum-eligible once it has everything that it missed, or knows what it lacks.
     pub(crate) fn check_caught_up(&self, peer: MemberIndex) {
         if self.replication.has_caught_up(peer) {
             let node = self.cluster.routes.node(peer);
             self.pending_sync.update_for(0..0, |pending, _| pending.on_delivered(node));
+            self.update_peer_state(peer, PeerStateMachine::on_caught_up);
+        } else if self.cluster.is_far_behind(peer)
+            && self.replication.outbox(peer).is_some_and(|link| link.is_caught_up())
+        {
             self.update_peer_state(peer, PeerStateMachine::on_caught_up);
         }
     }

@@ -57,12 +57,14 @@ pub(super) struct PeerStreamState {
     pub(super) parked: Option<ReplicationStream>,
     /// The number of dropped backlogs already counted in the metrics.
     pub(super) dropped_seen: u64,
+    /// Since when a write quorum has lacked the peer, which is returning.
+    pub(super) needed_since: Option<MonotonicMs>,
 }
 
 impl PeerStreamState {
     fn new(bounds: BacklogLimits) -> PeerStreamState {
         let parked = Some(ReplicationStream::new(bounds));
-        PeerStreamState { waiters: VecDeque::new(), parked, dropped_seen: 0 }
+        PeerStreamState { waiters: VecDeque::new(), parked, dropped_seen: 0, needed_since: None }
     }
 }
 

@@ -24,7 +24,9 @@ use crate::cluster::capabilities::{Capabilities, Capability};
 use crate::cluster::handshake::HandshakeInfo;
 use crate::cluster::keyspace_summary::KeyspaceSummary;
 use crate::engine::Engine;
+use kvorum_anti_entropy::pending_sync::partial_repair::NEEDED_WAIT_MS;
 use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_coordinator::reachability::Reachability;
 use kvorum_membership::lineage::Lineage;
 use kvorum_peer::outbox::Outbox;
 use kvorum_peer::stream::{HoldMark, ReplicationLag, ReplicationStream, ResumeInfo};
@@ -261,19 +263,41 @@ impl Replication {
         }
     }
 
-    /// Drops backlogs that are too old, and updates the metrics. Returns the peers whose backlog
+    /// Whether `peer` is returning, and some vnode has no write quorum without it.
+    fn is_needed(&self, peer: MemberIndex) -> bool {
+        let routes = &self.cluster.routes;
+        let lacks_quorum = |vnode| {
+            let replicas = routes.replicas(vnode);
+            let required =
+                self.cluster.strictest_at(vnode).default_for(replicas.len()).write_required();
+            let eligible =
+                replicas.iter().filter(|&&it| routes.reachability(it).is_quorum_eligible());
+            replicas.contains(&peer) && eligible.count() < required.into()
+        };
+        routes.reachability(peer) == Reachability::Recovering
+            && !routes.is_async(peer)
+            && routes.reachability(routes.me()).is_quorum_eligible()
+            && self.cluster.replica_vnodes().any(lacks_quorum)
+    }
+
+    /// Drops backlogs that are too old or hold up the quorums, and updates the metrics. Returns the peers whose backlog
     /// was dropped since the last call.
     pub(crate) fn tick(&self) -> Vec<NodeId> {
         let now = self.cluster.monotonic_now();
         let (mut bytes, mut with_gap) = (0, Vec::new());
         for peer in self.cluster.peers() {
             let state = &self.peers[usize::from(peer)];
+            let mut stream = state.stream.lock();
+            stream.needed_since = self.is_needed(peer).then(|| stream.needed_since.unwrap_or(now));
+            let is_overdue = stream.needed_since.is_some_and(|at| now.since(at) >= NEEDED_WAIT_MS);
             let poll = |stream: &mut ReplicationStream| {
                 stream.set_windowed(self.cluster.routes.is_async(peer), now);
                 stream.tick(now);
+                if is_overdue {
+                    stream.skip_long_backlog();
+                }
                 (stream.lag(now).bytes, stream.backlogs_dropped())
             };
-            let mut stream = state.stream.lock();
             let polled = match &mut stream.parked {
                 Some(parked) => Some(poll(parked)),
                 None => state.outbox().and_then(|link| link.with_stream(poll)),
@@ -284,7 +308,7 @@ impl Replication {
             if dropped > known {
                 self.metrics.stream_backlogs_dropped.add(dropped - known);
                 let node = self.cluster.routes.node(peer);
-                warn!(peer = %node, "replication backlog of a peer exceeded its limits and was dropped; the peer \
+                warn!(peer = %node, "replication backlog of a peer exceeded its limits or held up writes, and was dropped; the peer \
                      will resync by repair");
                 with_gap.push(node);
             }

@@ -80,6 +80,56 @@ fn successor_gets_the_last_writes_ahead_of_a_long_repair() {
     });
 }
 
+/// The repair of n3 takes half a minute. It was only cut off, so it has never said that it lacks data.
+#[test]
+fn replica_that_was_cut_off_counts_during_its_repair() {
+    simulate(|| {
+        for contract in [EVENTUAL, QUORUM] {
+            let cluster = &mut start(3, contract, "--stream-backlog-size 1mb --exchange-rate 1mb");
+            cluster.partition(&[3], &[1, 2]);
+            settle();
+            let ballast = random_text(20_000);
+            run_each(cluster, 1, 0..1_500, &format!("SET ballast:# {ballast}"));
+            cluster.heal();
+            thread::sleep(Duration::from_secs(4));
+            cluster.kill(2);
+            let killed_at = Instant::now();
+            assert_eq!(run(cluster, 3, "INCR count"), Value::Integer(1));
+            assert_eq!(run(cluster, 3, "STRLEN ballast:1499"), Value::Integer(20_000));
+            assert!(killed_at.elapsed().as_secs() < 3, "{:?}", killed_at.elapsed());
+            let problems = run(cluster, 3, "KV.DIAGNOSE").lines().concat();
+            assert!(problems.contains("n3 is catching up"), "{problems}");
+        }
+    });
+}
+
+/// Its backlog takes 24 seconds, and new writes would wait behind it.
+#[test]
+fn replica_behind_a_narrow_link_counts_before_it_has_its_backlog() {
+    simulate(|| {
+        for case in 0..8 {
+            let (is_restarted, killed) = (case & 1 == 1, 1 + (case >> 1 & 1));
+            let cluster = &mut start(3, [EVENTUAL, QUORUM][case >> 2], "");
+            cluster.partition(&[3], &[1, 2]);
+            settle();
+            let ballast = random_text(20_000);
+            run_each(cluster, 1, 0..600, &format!("SET ballast:# {ballast}"));
+            cluster.throttle(3, 500_000);
+            if is_restarted {
+                cluster.kill(3);
+                cluster.launch(3);
+            }
+            cluster.heal();
+            thread::sleep(Duration::from_secs(4));
+            cluster.kill(killed);
+            let (survivor, killed_at) = (3 - killed, Instant::now());
+            run_each(cluster, survivor, 0..6, "SET price #");
+            assert_eq!(run(cluster, survivor, "STRLEN ballast:599"), Value::Integer(20_000));
+            assert!(killed_at.elapsed().as_secs() < 10, "case {case}: {:?}", killed_at.elapsed());
+        }
+    });
+}
+
 /// An operator restarts the replicas in turn, without waiting until they are ready.
 #[test]
 fn counter_does_not_start_again_while_its_replicas_catch_up() {
