@@ -14,7 +14,7 @@
 //! lock is taken before any member's lock, never after.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use smallvec::SmallVec;
@@ -79,6 +79,8 @@ pub(crate) struct MemberTable {
     contacted: [AtomicBool; MEMBERS_MAX],
     /// Peers with a link, regardless of the routing table.
     linked: [AtomicBool; MEMBERS_MAX],
+    /// When each member was last anything but up.
+    up_since_ms: [AtomicU64; MEMBERS_MAX],
 }
 
 /// The name of a gossip state, as shown to clients.
@@ -122,6 +124,7 @@ impl MemberTable {
             load: Mutex::default(),
             contacted: std::array::from_fn(|_| AtomicBool::new(false)),
             linked: std::array::from_fn(|_| AtomicBool::new(false)),
+            up_since_ms: std::array::from_fn(|_| AtomicU64::new(0)),
         };
         table.set(routes, MonotonicMs::default());
         table
@@ -301,7 +304,7 @@ impl Cluster {
             if reachability == Reachability::Down {
                 info!(peer = %self.routes.node(peer), "peer is down; other replicas take over its vnodes");
             }
-            self.routes.set_reachability(peer, reachability);
+            self.set_reachability(peer, reachability);
         }
         has_changed
     }
@@ -447,7 +450,23 @@ impl Cluster {
         let must_yield =
             entry.is_far_behind || engine.is_ignoring_changes() || self.is_awaiting_step_backs();
         let reachability = Reachability::of_self(is_current, must_yield);
-        self.routes.set_reachability(me, reachability);
+        self.set_reachability(me, reachability);
+    }
+
+    fn set_reachability(&self, member: MemberIndex, reachability: Reachability) {
+        if self.routes.reachability(member) != Reachability::Up {
+            let up_since = &self.members.up_since_ms[usize::from(member)];
+            up_since.store(self.monotonic_now().0, Ordering::Release);
+        }
+        self.routes.set_reachability(member, reachability);
+    }
+
+    /// Since when a member, which may be this node, has been able to coordinate without a break.
+    pub(crate) fn up_since(&self, member: MemberIndex) -> Option<MonotonicMs> {
+        let is_up = self.routes.reachability(member) == Reachability::Up;
+        is_up.then(|| {
+            MonotonicMs(self.members.up_since_ms[usize::from(member)].load(Ordering::Acquire))
+        })
     }
 
     /// The gossip view of another member; `None` for this node.

@@ -188,7 +188,7 @@ impl Executor {
             |node| sent.iter().all(|it| it.node == node || !it.linked.contains(node));
         let w = writes.min_w.unwrap_or(self.cluster.quorum().w);
         let is_silent = |&node: &MemberIndex| sent.iter().all(|it| it.node != node);
-        let may_have_lost = |vnode| self.may_have_lost(vnode, failed, w);
+        let may_have_lost = |vnode| self.may_have_lost(vnode, failed, w, writes.last_sent_after);
         if !routes
             .all_members()
             .filter(|&it| failed.contains(it))
@@ -219,11 +219,18 @@ impl Executor {
     }
 
     /// Whether a write to `vnode` may be only on members that have `failed`: on one that may have
-    /// coordinated it, and on those that have acknowledged it.
-    fn may_have_lost(&self, vnode: VnodeId, failed: MemberSet, w: u8) -> bool {
+    /// coordinated it after `time`, and on those that have acknowledged it.
+    fn may_have_lost(
+        &self,
+        vnode: VnodeId,
+        failed: MemberSet,
+        w: u8,
+        time: Option<MonotonicMs>,
+    ) -> bool {
         let routes = &self.cluster.routes;
         let was_down = |node: &&MemberIndex| {
-            failed.contains(**node) || routes.reachability(**node) == Reachability::Down
+            failed.contains(**node)
+                || self.cluster.up_since(**node).is_none_or(|at| Some(at) >= time)
         };
         let mut coordinators = routes.order(vnode).iter().take_while(was_down);
         coordinators.any(|node| {

@@ -174,6 +174,22 @@ fn wait_counts_no_replica_for_a_write_that_may_be_lost_with_the_home() {
 }
 
 #[test]
+fn wait_counts_no_replica_that_has_returned_without_the_write() {
+    simulate(|| {
+        let cluster = &mut start("");
+        let mut client = cluster.client(4);
+        assert!(cluster.terminate(1).success());
+        settle();
+        assert_eq!(client.run("SET order 1").unwrap(), Value::ok());
+        [2, 3].into_iter().for_each(|node| cluster.kill(node));
+        cluster.launch(1);
+        settle();
+        settle();
+        assert_eq!(wait_for(&mut client, 2), 1);
+    });
+}
+
+#[test]
 fn wait_counts_no_replica_for_a_write_that_the_home_may_have_lost_in_a_restart() {
     simulate(|| {
         let cluster = &mut start("");
