@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_linear::held::Ticket;
 use kvorum_linear::lane::{Keep, StoredEntries};
-use kvorum_linear::message::Message;
+use kvorum_linear::message::{GroupRpc, Message};
 use kvorum_linear::replica::leader_progress::LeaderProgress;
 use kvorum_linear::replica::{
     Effect, Environment, GroupRoute, LoadedLane, Options, Replica, ReplicaState,
@@ -34,9 +35,10 @@ use kvorum_raft::state_machine::RaftTiming;
 use kvorum_runtime::host::cpu_wait_percent;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{Task, consume_budget, spawn, spawn_blocking, yield_to_queue};
-use kvorum_runtime::time::{Instant, sleep, sleep_until};
+use kvorum_runtime::time::{Instant, sleep, sleep_until, timeout};
 use kvorum_runtime::{error, info};
 use kvorum_storage::log::disk::is_disk_full;
+use kvorum_storage::scrub::verify_segment;
 use kvorum_storage::store::point_in_time::PointInTime;
 use kvorum_value::record::LARGE_RECORD_SIZE;
 
@@ -153,6 +155,8 @@ struct GroupDriver {
     copies: LaneCopies,
     /// Where the last read of stored entries for each follower has ended, and in which term.
     read_until: BTreeMap<NodeId, (Term, PlacedSeal)>,
+    /// The frames of the last status that each member was sent, while there is no leader.
+    last_status: BTreeMap<NodeId, Bytes>,
     /// The written and the durable position that the replica knows.
     progress: (u64, u64),
     route: GroupRoute,
@@ -198,6 +202,7 @@ pub(super) async fn drive_group(
         has_state_error: false,
         must_sync,
         read_until: BTreeMap::new(),
+        last_status: BTreeMap::new(),
         progress: (0, 0),
         route: group.route(),
         next_tick_at: MonotonicMs(0),
@@ -218,7 +223,7 @@ pub(super) async fn drive_group(
 impl GroupDriver {
     async fn run(&mut self) {
         let inbox = self.handle.loader.group.inbox.clone();
-        let (mut timer, mut timer_at) = (std::pin::pin!(sleep_until(Instant::now())), None);
+        let (mut timer, mut timer_at) = (pin!(sleep_until(Instant::now())), None);
         while !self.handle.is_stopped.load(Ordering::Acquire) {
             self.take_inputs();
             let effects = self.replica.take_effects();
@@ -531,6 +536,9 @@ impl GroupDriver {
                     }
                 };
                 self.links.send(to, &frames, urgency);
+                if matches!(message.body, GroupRpc::Status(_)) {
+                    self.last_status.insert(to, frames.clone());
+                }
                 *last_sent = Some((message, frames));
             }
             Effect::ReadStored(to, after) => {
@@ -573,8 +581,14 @@ impl GroupDriver {
     async fn persist(&mut self, state: ReplicaState) {
         let (files, is_unsynced) = (self.handle.loader.files.clone(), !self.must_sync);
         let cache_id = is_unsynced.then(|| self.handle.loader.node.engine.node_state.cache_id());
-        let written = spawn_blocking(move || files.write_state(state, cache_id.as_deref())).await;
-        let written = written.unwrap_or_else(Err);
+        let mut write = pin!(spawn_blocking(move || files.write_state(state, cache_id.as_deref())));
+        let written = loop {
+            match timeout(Duration::from_millis(TIMING.heartbeat_ms), &mut write).await {
+                Ok(written) => break written.unwrap_or_else(Err),
+                // The others keep their requests waiting only while a majority reports.
+                Err(_) => self.repeat_status(),
+            }
+        };
         let had_error = std::mem::replace(&mut self.has_state_error, written.is_err());
         match written {
             Ok(()) => self.state = state,
@@ -583,6 +597,13 @@ impl GroupDriver {
                 let group = self.handle.loader.group.spec.id.0;
                 error!(group, %why, "cannot write the state of a linear group; only forwarding its requests until that succeeds");
             }
+        }
+    }
+
+    /// Sends the last status again, which claims nothing that is not durable.
+    fn repeat_status(&self) {
+        for (&to, frames) in &self.last_status {
+            self.links.send(to, frames, Urgency::Immediate);
         }
     }
 
@@ -633,6 +654,9 @@ impl GroupDriver {
             // In this order, so that no session of a new history gets an index of the old one.
             self.handle.loader.group.known_commit.store(commit.0, Ordering::Release);
             self.handle.loader.group.leader_term.store(term.0, Ordering::Release);
+        }
+        if self.replica.leader().is_some() {
+            self.last_status.clear();
         }
         if route != std::mem::replace(&mut self.route, route) {
             // A pipeline's later requests must not overtake those on the previous route.

@@ -183,23 +183,25 @@ fn delayed_write_is_neither_run_nor_passed_on() {
     });
 }
 
-/// The survivors take seconds to persist a vote.
+/// One survivor or both take seconds to persist a vote.
 #[test]
 fn slow_election_is_only_a_pause() {
     simulate(|| {
-        let (mut cluster, leader) = start(options(3, ""));
-        let [origin, other] = others(leader);
-        let mut client = connect(&cluster, origin);
-        assert_eq!(ask(&mut client, "INCR count"), ":1");
-        cluster.stall(&[leader], &[origin]);
-        send(&mut client, "INCR count");
-        pause(50);
-        [origin, other].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 1_500));
-        cluster.kill(leader);
-        pause(6_000);
-        [origin, other].into_iter().for_each(|node| cluster.set_sync_delay_ms(node, 0));
-        assert_eq!(receive(&mut client), ":2");
-        assert_eq!(counts(&cluster, origin), [1, 0, 0]);
+        for (slow_count, delay_ms) in [(2, 1_500), (1, 2_000)] {
+            let (mut cluster, leader) = start(options(3, ""));
+            let [origin, other] = others(leader);
+            let (mut client, slow) = (connect(&cluster, origin), &[other, origin][..slow_count]);
+            assert_eq!(ask(&mut client, "INCR count"), ":1");
+            cluster.stall(&[leader], &[origin]);
+            send(&mut client, "INCR count");
+            pause(50);
+            slow.iter().for_each(|&node| cluster.set_sync_delay_ms(node, delay_ms));
+            cluster.kill(leader);
+            pause(6_000);
+            slow.iter().for_each(|&node| cluster.set_sync_delay_ms(node, 0));
+            assert_eq!(receive(&mut client), ":2");
+            assert_eq!(counts(&cluster, origin), [1, 0, 0]);
+        }
     });
 }
 
