@@ -266,6 +266,12 @@ impl Trial<'_> {
     /// Stops a node. Only the victim may have exited by itself, or fail to stop cleanly.
     pub(super) fn stop(&mut self, id: usize, signal: Signal) -> Result<(), String> {
         self.have_been_away.insert(id);
+        if signal == Signal::KILL {
+            // Its last deletes may be purged in its region before a repair takes them to another.
+            let region = self.nodes.region_of(id);
+            let others = self.nodes.ids().into_iter().filter(|it| !region.contains(it));
+            self.have_been_away.extend(others);
+        }
         let outcome = match self.is_running(id) {
             true => self.nodes.stop(id, signal),
             false => Err(format!("n{id} has exited by itself")),
