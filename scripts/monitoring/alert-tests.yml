@@ -207,6 +207,27 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: KvorumKeysUnreadable
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_unreadable_keys{instance="bad"}', values: 1x60}
+      - {series: 'kvorum_unreadable_keys{instance="good"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumKeysUnreadable",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
+  - name: KvorumScrubOverdue
+    interval: 5m
+    input_series:
+      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="bad"}', values: 1x4400}
+      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="good"}', values: 1+300x4400}
+      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="new"}', values: 0x4400}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="KvorumScrubOverdue",alertstate="firing"})
+        eval_time: 363h
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: KvorumForeignDirectory
     interval: 1m
     input_series:

@@ -188,6 +188,26 @@ groups:
             Its peers restore what they have, and `kvorum status` names the files. Check its disk,
             and that nothing removes files from its data directory.
 
+      - alert: KvorumKeysUnreadable
+        expr: kvorum_unreadable_keys > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read the damaged values of {{ $value }} keys"
+          description: >-
+            No replica has restored them. `kvorum status` names the keys. Bring back their other
+            replicas, or see docs/recovery.md.
+
+      - alert: KvorumScrubOverdue
+        expr: time() - (kvorum_last_scrub_timestamp_seconds > 0) > 15 * 86400
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has finished no scrub for 15 days"
+          description: >-
+            Damage on its disk may go unnoticed. Raise its `scrub-rate`, or run
+            `kvorum repair --scrub`.
+
       - alert: KvorumForeignDirectory
         expr: max by (job, member) (kvorum_member_foreign) == 1
         for: 1m

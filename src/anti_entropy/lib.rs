@@ -8,6 +8,7 @@ pub mod exchange_lock;
 pub mod expiry_proof;
 pub mod gc_watermark;
 pub mod holder_poll;
+pub mod key_copy;
 pub mod key_list;
 pub mod known_writes;
 pub mod merkle;

@@ -14,6 +14,7 @@ use kvorum_resp::value::RespValue;
 use kvorum_runtime::host::{print_error, print_line};
 use kvorum_runtime::thread;
 use kvorum_runtime::time::Instant;
+use kvorum_transfer::connection::map_field;
 
 use super::client_tls;
 use super::connection_choice::{
@@ -252,6 +253,14 @@ pub(crate) fn explain_timeout(why: io::Error, timeout: Duration) -> io::Error {
             io::Error::new(ErrorKind::TimedOut, text)
         }
         _ => why,
+    }
+}
+
+/// The count with this name in a reply of names and numbers.
+pub(crate) fn count_in(reply: &RespValue, name: &str) -> io::Result<u64> {
+    match map_field(reply, name) {
+        Some(RespValue::Integer(number)) => Ok((*number).max(0) as u64),
+        _ => Err(io::Error::other(format!("unexpected reply: {reply:?}"))),
     }
 }
 

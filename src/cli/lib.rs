@@ -37,6 +37,7 @@ mod redis_files;
 mod regions;
 mod repair;
 mod restore;
+mod scrub;
 pub mod serve;
 mod status;
 mod stop_signals;

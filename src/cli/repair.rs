@@ -11,13 +11,13 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use kvorum_base::size::format_thousands;
 use kvorum_resp::value::RespValue;
 use kvorum_runtime::thread;
 use kvorum_runtime::time::Instant;
 
-use super::client::{Client, conclude, fail, node_address, node_args};
+use super::client::{Client, conclude, count_in, fail, node_address, node_args};
 
 /// Interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,11 +41,17 @@ pub(crate) fn repair_command() -> Command {
         .after_help(AFTER_HELP)
         .args(node_args("Host of any node of the cluster"))
         .arg(vnode.help("Repair only this vnode").value_parser(value_parser!(u16)))
+        .arg(Arg::new("scrub").long("scrub").action(ArgAction::SetTrue).conflicts_with("vnode").help(
+            "Instead have every node read its disk and repair what is damaged, at its --scrub-rate",
+        ))
 }
 
 /// Starts the repair and waits until it has finished.
 pub(crate) fn run_repair(flags: &ArgMatches) -> ExitCode {
     let (host, port) = node_address(flags);
+    if flags.get_flag("scrub") {
+        return super::scrub::run_scrub(host, port);
+    }
     let vnode: Option<u16> = flags.get_one("vnode").copied();
     match repair(host, port, vnode) {
         Ok(last) => {
@@ -95,15 +101,7 @@ struct RepairStatus {
 
 impl RepairStatus {
     fn read(reply: &RespValue) -> io::Result<RepairStatus> {
-        let RespValue::Array(items) = reply else { return Err(unexpected(reply)) };
-        let number = |name: &str| {
-            let mut pairs = items.chunks_exact(2);
-            let pair = pairs.find(|pair| pair[0] == RespValue::bulk(name.to_owned()));
-            match pair.map(|pair| &pair[1]) {
-                Some(RespValue::Integer(number)) => Ok((*number).max(0) as u64),
-                _ => Err(unexpected(reply)),
-            }
-        };
+        let number = |name| count_in(reply, name);
         Ok(RepairStatus {
             pending: number("pending")?,
             done: number("done")?,
@@ -149,10 +147,6 @@ impl RepairStatus {
         }
         text
     }
-}
-
-fn unexpected(reply: &RespValue) -> io::Error {
-    io::Error::other(format!("unexpected reply: {reply:?}"))
 }
 
 #[cfg(test)]

@@ -135,6 +135,8 @@ pub struct Settings {
     pub fsync: FsyncPolicy,
     /// A disk call that takes this long is a stall; zero disables the detection.
     pub disk_stall_timeout: Duration,
+    /// Bytes per second that the weekly scrub reads; 0 turns it off.
+    pub scrub_rate: u64,
     /// Size at which a log segment is sealed, in bytes.
     pub segment_size: u32,
     /// Number of lanes of a new log. An existing log keeps its count.
@@ -592,6 +594,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              can take over; 0 never steps down",
         read: |to, text| set(&mut to.disk_stall_timeout, period(text).map(Option::unwrap_or_default)),
         print: |of| of.disk_stall_timeout.as_secs().to_string(), ..STORAGE },
+    SettingDescriptor { name: "scrub-rate", value: "SIZE", default: Value("16mb"), is_mutable: true,
+        help: "Bytes per second at which the weekly scrub reads the write-ahead log to find damage; \
+             at least 1mb. With 0, only kvorum repair --scrub starts one, at full speed",
+        read: |to, text| set(&mut to.scrub_rate, size(text, 0..=SIZE_MAX).map(|rate| if rate == 0 { 0 } else { MB.max(rate) })),
+        print: |of| of.scrub_rate.to_string(), ..STORAGE },
     SettingDescriptor { name: "segment-size", value: "SIZE", default: Value("64mb"),
         help: "Maximum size of the write-ahead log's segment files, from 1mb to 1gb",
         read: |to, text| set(&mut to.segment_size, size(text, MB..=GB)),

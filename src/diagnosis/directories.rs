@@ -4,6 +4,7 @@ use kvorum_base::id::NodeId;
 
 use super::availability::outages_without;
 use super::facts::ClusterFacts;
+use super::health_report::HealthReport;
 use super::problem::{Problem, ProblemKind, Severity};
 use super::wording::names;
 
@@ -11,17 +12,31 @@ use super::wording::names;
 pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
     // What a single node has lost is a problem of its own, until the operator accepts it.
     let has_peers = facts.members.len() > 1;
-    let damaged = facts.reports().filter(|(_, it)| has_peers && !it.damaged_files.is_empty());
-    let damaged =
-        damaged.map(|(member, report)| files_damaged(member.node(), &report.damaged_files));
+    let damaged = facts.reports().filter(|(_, it)| !it.damaged_files.is_empty());
+    let damaged = damaged.filter(|(_, it)| has_peers || it.has_damage_in_use);
+    let damaged = damaged.map(|(member, report)| files_damaged(member.node(), report, has_peers));
     damaged.chain(facts.foreign.iter().map(|node| foreign_directory(facts, *node))).collect()
 }
 
-fn files_damaged(node: NodeId, files: &[String]) -> Problem {
-    let summary = format!("Files of {node} were missing or damaged: {}.", files.join(", "));
+fn files_damaged(node: NodeId, report: &HealthReport, has_peers: bool) -> Problem {
+    let files = report.damaged_files.join(", ");
+    let summary = format!("Files of {node} were missing or damaged: {files}.");
+    let repair = match (has_peers, report.restored_keys) {
+        (false, _) => "It writes their records again from memory.".to_owned(),
+        (true, 0) => "Its peers restore what they have.".to_owned(),
+        (true, count) => format!("Its peers restore what they have; keys so far: {count}."),
+    };
+    let scrub = match report.scrub_age_hours {
+        None => "It has finished no scrub yet.".to_owned(),
+        Some(hours) => format!("Its last scrub ended {hours} h ago."),
+    };
     Problem::new(ProblemKind::FilesDamaged, Severity::Warning, summary)
-        .effect("Its peers restore what they have. This notice ends after an hour.")
-        .advice("Check its disk, and that no program or person removes its files.")
+        .effect(format!("{repair} {scrub} This notice ends after an hour."))
+        .step(
+            "Check its disk, and that no program or person removes its files. To look for more \
+             damage on all nodes:",
+            ["kvorum repair --scrub".to_owned()],
+        )
 }
 
 fn foreign_directory(facts: &ClusterFacts, node: NodeId) -> Problem {

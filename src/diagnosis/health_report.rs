@@ -9,10 +9,12 @@
 //!  │ may have parts u8 │ cannot vote u8 │ v × marked database v
 //!  │ unproven expiries v │ v × damaged file s │ silent losses v │ v × set-aside file s
 //!  │ set-aside failures v │ v × superseded log s │ unlinked: v × u16
+//!  │ restored keys v │ unreadable keys v │ v × (database v │ unreadable key s)
+//!  │ damage in use u8 │ hours since the last scrub + 1 v
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields. 0.3.0 sends none of the last two lines.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last four lines.
 
 use std::collections::BTreeSet;
 
@@ -73,6 +75,15 @@ pub struct HealthReport {
     pub superseded_logs: Vec<String>,
     /// The members that it takes for dead.
     pub unlinked: BTreeSet<NodeId>,
+    /// The damaged values that it has replaced from other replicas since its start.
+    pub restored_keys: u64,
+    /// The keys whose values it cannot read or restore, and the database and name of some.
+    pub unreadable_key_count: u64,
+    pub unreadable_keys: Vec<(u64, Vec<u8>)>,
+    /// Whether it has found damage in its log while it ran.
+    pub has_damage_in_use: bool,
+    /// Whole hours since its last scrub ended.
+    pub scrub_age_hours: Option<u64>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -139,11 +150,7 @@ impl HealthReport {
         }
         out.put_varint(self.restores.len() as u64);
         self.restores.iter().for_each(|command| put_text(Some(command), &mut out));
-        out.put_varint(self.incomplete_keys.len() as u64);
-        for (database, name) in &self.incomplete_keys {
-            out.put_varint(*database);
-            out.put_bytes(name);
-        }
+        put_keys(&self.incomplete_keys, &mut out);
         out.put_u8(self.is_following.into());
         put_nodes(&self.awaited_for_repair, &mut out);
         out.put_u8(self.may_have_parts.into());
@@ -160,6 +167,11 @@ impl HealthReport {
         out.put_varint(self.superseded_logs.len() as u64);
         self.superseded_logs.iter().for_each(|path| put_text(Some(path), &mut out));
         put_nodes(&self.unlinked, &mut out);
+        out.put_varint(self.restored_keys);
+        out.put_varint(self.unreadable_key_count);
+        put_keys(&self.unreadable_keys, &mut out);
+        out.put_u8(self.has_damage_in_use.into());
+        out.put_varint(self.scrub_age_hours.map_or(0, |hours| hours + 1));
         out
     }
 
@@ -181,7 +193,7 @@ impl HealthReport {
             rejections: decode_list(at, decode_rejection)?,
             leaderless_groups: decode_list(at, decode_group)?,
             restores: decode_texts(at)?,
-            incomplete_keys: decode_list(at, |at| Ok((at.varint()?, at.bytes()?.to_vec())))?,
+            incomplete_keys: decode_keys(at)?,
             is_following: at.u8()? != 0,
             awaited_for_repair: decode_nodes(at)?,
             may_have_parts: at.u8()? != 0,
@@ -194,6 +206,11 @@ impl HealthReport {
             set_aside_failures: if at.is_empty() { 0 } else { at.varint()? },
             superseded_logs: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
             unlinked: if at.is_empty() { BTreeSet::new() } else { decode_nodes(at)? },
+            restored_keys: if at.is_empty() { 0 } else { at.varint()? },
+            unreadable_key_count: if at.is_empty() { 0 } else { at.varint()? },
+            unreadable_keys: if at.is_empty() { Vec::new() } else { decode_keys(at)? },
+            has_damage_in_use: !at.is_empty() && at.u8()? != 0,
+            scrub_age_hours: if at.is_empty() { None } else { at.varint()?.checked_sub(1) },
         })
     }
 }
@@ -205,6 +222,18 @@ fn put_text(text: Option<&str>, out: &mut Vec<u8>) {
 fn put_nodes(nodes: &BTreeSet<NodeId>, out: &mut Vec<u8>) {
     out.put_varint(nodes.len() as u64);
     nodes.iter().for_each(|node| out.put_u16(node.0));
+}
+
+fn put_keys(keys: &[(u64, Vec<u8>)], out: &mut Vec<u8>) {
+    out.put_varint(keys.len() as u64);
+    for (database, name) in keys {
+        out.put_varint(*database);
+        out.put_bytes(name);
+    }
+}
+
+fn decode_keys(at: &mut Cursor<'_>) -> Result<Vec<(u64, Vec<u8>)>, WireError> {
+    decode_list(at, |at| Ok((at.varint()?, at.bytes()?.to_vec())))
 }
 
 /// Control characters become spaces, because the text ends on a terminal.
@@ -286,6 +315,11 @@ mod tests {
             set_aside_failures: 2,
             superseded_logs: vec!["/data/linear/0/old-1".to_owned()],
             unlinked: BTreeSet::from([NodeId(4)]),
+            restored_keys: 5,
+            unreadable_key_count: 9,
+            unreadable_keys: vec![(1, b"user:7".to_vec())],
+            has_damage_in_use: true,
+            scrub_age_hours: Some(0),
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };

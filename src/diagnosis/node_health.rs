@@ -31,6 +31,7 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
             problems
                 .extend(node.disk_failing().or_else(|| node.log_damaged()).or(node.not_ready()));
             problems.extend(node.disk_unreadable());
+            problems.extend(node.keys_unreadable());
             problems.extend(node.repair_interrupted().or_else(|| node.under_repair()));
             problems.extend(node.memory_full());
             problems.extend(node.warnings());
@@ -123,6 +124,27 @@ impl NodeHealth<'_> {
         ))
     }
 
+    fn keys_unreadable(&self) -> Option<Problem> {
+        let (node, count) = (self.member.node(), self.report.unreadable_key_count);
+        let keys = &self.report.unreadable_keys;
+        let names = Vec::from_iter(keys.iter().map(|(_, name)| shell_word(name))).join(", ");
+        let more =
+            if count > keys.len() as u64 { format!(", among {count}") } else { String::new() };
+        let summary =
+            format!("{node} cannot read the damaged values of these keys: {names}{more}.");
+        let mut problem = Problem::new(ProblemKind::KeysUnreadable, Severity::Critical, summary)
+            .effect("Requests for them may fail, and so may backups. Its log is not compacted.");
+        if self.facts.members.len() > 1 {
+            problem = problem.advice("If other replicas of those keys are away, bring them back.");
+        }
+        let deletes = keys.iter().map(|(database, name)| {
+            self.redis_cli(&format!("-n {database} --quoted-input DEL {}", quoted_word(name)))
+        });
+        let text = "If no other node has them, delete them. Then write them again, or copy them \
+                    from a backup that you restore to another node:";
+        (count > 0).then(|| problem.step(text, deletes))
+    }
+
     fn log_damaged(&self) -> Option<Problem> {
         let (node, count) = (self.member.node(), self.report.damaged_vnodes);
         let summary = format!(
@@ -132,7 +154,8 @@ impl NodeHealth<'_> {
         (count > 0).then(|| {
             Problem::new(ProblemKind::LogDamaged, Severity::Critical, summary)
                 .stopping(reported(self.facts, [self.report], RejectionCause::Damage))
-                .advice("If you have an intact copy of its data directory, start it on that.")
+                .advice("If you have an intact copy of its data directory, start it on that. If you have a \
+                     backup file, restore that to an empty node.")
                 .step(
                     "Otherwise stop it, and start it so that it serves what is left. Some keys \
                      are then missing or have older values:",
@@ -287,9 +310,8 @@ impl NodeHealth<'_> {
         };
         let summary = format!("{what} is running, or has broken off.");
         let delete = |(database, name): &(u64, Vec<u8>)| {
-            // No shell passes a zero byte. Unlike DEL, an expired value also removes the parts
-            // that only an absent node has.
-            let name = shell_word(format!("\"{}\"", name.escape_ascii()).as_bytes());
+            // Unlike DEL, an expired value also removes the parts that only an absent node has.
+            let name = quoted_word(name);
             self.redis_cli(&format!("-n {database} --quoted-input KV.RESTORE {name} 0 RAW PXAT 1"))
         };
         let deletes = self.report.incomplete_keys.iter().map(delete);
@@ -305,6 +327,11 @@ impl NodeHealth<'_> {
                 deletes.chain(self.report.marked_databases.iter().map(unmark)),
             )
     }
+}
+
+/// A key for `redis-cli --quoted-input`, since no shell passes a zero byte.
+fn quoted_word(name: &[u8]) -> String {
+    shell_word(format!("\"{}\"", name.escape_ascii()).as_bytes())
 }
 
 fn describe(usage: ResourceUsage) -> String {

@@ -199,6 +199,9 @@ metrics! {
     Persistence {
         Gauge damaged_vnodes: "Vnodes whose WAL lost records that no replica has restored yet.",
         Gauge damaged_files: "Files that were found missing or damaged in the last hour, up to 8.",
+        Counter damage_found: "Files of the WAL that a start, a read, compaction or a scrub found damaged.",
+        Counter keys_restored: "Damaged values that were replaced from other replicas.",
+        Gauge unreadable_keys: "Keys with damaged values that no replica has restored yet, up to 1,024.",
         Counter log_segments_compacted: "Segments compacted and removed.",
         Counter log_bytes_moved: "Bytes that compaction wrote again because they were live.",
         Counter misconf: "-MISCONF replies: the WAL is not writable; not executed.",

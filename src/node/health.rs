@@ -20,7 +20,7 @@ use kvorum_diagnosis::health_report::{
     GroupReport, HealthReport, KeyspaceRejection, RejectionCause, VoterState,
 };
 use kvorum_meta::document::{RingState, TopologyChange};
-use kvorum_ring::database::Database;
+use kvorum_ring::database::{Database, name_of};
 use kvorum_ring::topology::Topology;
 use kvorum_storage::log::disk::local_disk;
 use kvorum_value::view::{KeyReader, ValueKind};
@@ -39,6 +39,9 @@ const HINTS_PERCENT_MAX: u64 = 80;
 
 /// Most unfinished restores in a report.
 const RESTORES_MAX: usize = 8;
+
+/// Most unreadable keys that a report names.
+const UNREADABLE_KEYS_MAX: usize = 32;
 
 /// Reads the state of one node. It holds the topology, so that all parts refer to one version.
 pub struct HealthProbe<'a> {
@@ -71,7 +74,20 @@ impl<'a> HealthProbe<'a> {
         let set_aside = repair.disputes.set_aside.files();
         let after_loss = set_aside.iter().filter(|file| file.is_after_loss);
         let unlinked = cluster.peers().filter(|&it| self.node.replication.is_dead_and_unlinked(it));
+        let unreadable = engine.unreadable_keys();
+        let named =
+            unreadable.iter().map(|key| (Database::of(key).0.into(), name_of(key).to_vec()));
+        let scrubbed = engine.scrubber.stats().last_ended.0;
         HealthReport {
+            restored_keys: self.node.metrics.keys_restored.value(),
+            has_damage_in_use: self.node.metrics.damage_found.value() > 0,
+            unreadable_key_count: unreadable.len() as u64,
+            unreadable_keys: named
+                .filter(|it| it.1.len() <= KEY_SIZE_MAX)
+                .take(UNREADABLE_KEYS_MAX)
+                .collect(),
+            scrub_age_hours: (scrubbed > 0)
+                .then(|| clock::now().0.saturating_sub(scrubbed) / 3_600_000),
             unready: repair.unready_reason(),
             awaited: &awaited - &repair.given_up(),
             awaited_for_repair: cluster.unsettled.read(PendingSync::awaited_for_repair),

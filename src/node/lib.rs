@@ -275,6 +275,9 @@ impl Node {
         spawn(async move { repair.hints.handoff_loop().await });
         let (engine, cluster) = (self.engine.clone(), self.cluster.clone());
         spawn(async move { engine.scrub_trees_loop(|| cluster.replica_vnodes().collect()).await });
+        self.engine.store.damage.set_repairer(&self.engine.damage_found);
+        spawn(self.repair.clone().damage_loop());
+        spawn(self.engine.clone().scrub_loop());
         let freeing = self.engine.clone();
         spawn(async move { freeing.lazy_free_loop().await });
         let compressing = self.engine.clone();

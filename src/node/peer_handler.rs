@@ -597,6 +597,7 @@ impl Node {
             Message::AuthorProgress { body } => self.repair.gc.on_progress_report(peer, body),
             Message::ExpiryProof { body } => self.repair.expiry.on_message(peer, body),
             Message::MemberSettings { body } => self.limiter.settings.on_message(peer, body),
+            Message::KeyCopy { body } => self.repair.on_key_copy(peer, body),
             Message::Poll { body } => self.repair.disputes.polls.on_poll(peer, body),
             Message::Votes { body } => self.repair.disputes.polls.on_votes(peer, body),
             Message::ReadReport { reads } => record_report(&self.executor, reads, batch.now),

@@ -230,6 +230,11 @@ pub enum Message<'a> {
         /// The encoded report.
         body: &'a [u8],
     },
+    /// A request or an answer of `anti_entropy::key_copy`. Sent only to peers that support it.
+    KeyCopy {
+        /// The encoded message.
+        body: &'a [u8],
+    },
     /// A `anti_entropy::expiry_proof::ProofMessage`. Sent only to peers that support it.
     ExpiryProof {
         /// The encoded message.
@@ -632,6 +637,7 @@ impl<'a> Message<'a> {
             Message::Linear { body } => MessageHeader::new(kind::LINEAR).finish(body, out),
             Message::History { body } => MessageHeader::new(kind::HISTORY).finish(body, out),
             Message::Poll { body } => MessageHeader::new(kind::POLL).finish(body, out),
+            Message::KeyCopy { body } => MessageHeader::new(kind::KEY_COPY).finish(body, out),
             Message::Votes { body } => MessageHeader::new(kind::VOTES).finish(body, out),
             Message::ResumePoints { body } => {
                 MessageHeader::new(kind::RESUME_POINTS).finish(body, out)
@@ -782,6 +788,7 @@ impl<'a> Message<'a> {
             kind::LINEAR => Message::Linear { body: cursor.rest() },
             kind::HISTORY => Message::History { body: cursor.rest() },
             kind::POLL => Message::Poll { body: cursor.rest() },
+            kind::KEY_COPY => Message::KeyCopy { body: cursor.rest() },
             kind::VOTES => Message::Votes { body: cursor.rest() },
             kind::RESUME_POINTS => Message::ResumePoints { body: cursor.rest() },
             kind::BARRIER => {

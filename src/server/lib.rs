@@ -71,6 +71,7 @@ fn apply_settings(node: &Node, settings: &Settings) {
     node.engine.set_maxmemory(settings.maxmemory);
     node.limiter.set_own_settings(member_settings(node, settings), None);
     node.engine.set_fsync(settings.fsync);
+    node.engine.scrubber.set_rate(settings.scrub_rate);
     node.cluster.disk.set_timeout(settings.disk_stall_timeout);
     node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);
     node.pubsub.set_tracked_keys_max(settings.tracking_table_max_keys);

@@ -6,6 +6,7 @@ pub mod compaction;
 pub mod load;
 pub mod log;
 pub mod node_state;
+pub mod scrub;
 pub mod store;
 
 #[doc(hidden)]

@@ -13,6 +13,8 @@ use Flag::{Admin, Blind, Denyoom, Fast, Loading, NoAuth, Noscript, Readonly, Sta
 
 const VNODE: Arg = Arg::integer("vnode");
 const ALL: Arg = Arg::pure_token("all", "ALL");
+const STATUS: Arg = Arg::pure_token("status", "STATUS");
+const SCRUB: Arg = Arg::block("scrub", &[Arg::pure_token("scrub", "SCRUB"), STATUS.optional()]);
 const PER_DIVERGENT_KEY: &str = "O(N) in the number of keys that differ, and of vnodes";
 const PER_VNODE: &str = "O(N) in the number of vnodes";
 const PER_WRITER: &str = "O(N) in the number of nodes that wrote the key";
@@ -191,10 +193,10 @@ pub(crate) const SPECS: &[Spec] = &[
             CommandGroup::Kvorum,
             "0.1.0",
             "O(N) in the number of keys",
-            "Starts anti-entropy repair of one vnode or of all, including tombstones; STATUS \
-             reports progress",
+            "Starts anti-entropy repair of one vnode or of all, including tombstones; SCRUB has \
+             every node verify its disk; STATUS reports progress",
         )
-        .args(&[Arg::oneof("which", &[VNODE, ALL, Arg::pure_token("status", "STATUS")]).optional()]),
+        .args(&[Arg::oneof("which", &[VNODE, ALL, STATUS, SCRUB]).optional()]),
     report::SPEC,
     restore::SPEC,
     restore::PART_SPEC,

@@ -21,6 +21,8 @@ pub(crate) enum Capability {
     MemberSettings = 49,
     /// The [history](kvorum_membership::history) of its data directory.
     Histories = 51,
+    /// [Copies of keys](kvorum_anti_entropy::key_copy) for damaged replicas, and scrubs.
+    KeyCopies = 52,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -42,6 +44,7 @@ impl Capabilities {
         Capability::ExpiryProofs,
         Capability::MemberSettings,
         Capability::Histories,
+        Capability::KeyCopies,
     ]);
 
     /// Those of this node.

@@ -113,12 +113,13 @@ impl Cluster {
     }
 
     /// The error reply to a request that has done nothing, because a value cannot be read. If this
-    /// node is about to step down for that, another will serve a retry.
+    /// node is about to step down for that, or can restore the value from a peer, a retry succeeds.
     pub(crate) fn read_error_text(&self, why: &io::Error) -> String {
         let steps_down = why.raw_os_error().is_some()
             && self.disk.timeout_ms() > 0
             && self.peer_cover(0) == PeerCover::Full;
-        let code = if steps_down { "TRYAGAIN" } else { "ERR" };
+        let is_repaired = why.kind() == io::ErrorKind::InvalidData && self.routes.members() > 1;
+        let code = if steps_down || is_repaired { "TRYAGAIN" } else { "ERR" };
         format!("{code} the value is on disk and cannot be read: {why}")
     }
 

@@ -86,6 +86,10 @@ pub struct Cluster {
     pub(super) config_check: ConfigCheck,
     /// Whether this node yields to others because it is full at a lower `maxmemory` than theirs.
     pub(super) is_undersized: AtomicBool,
+    /// Whether it has lately restored so many values that others should coordinate.
+    pub(super) has_much_damage: AtomicBool,
+    /// Whether it is about to drop unreadable keys, and to recover their vnodes.
+    pub(super) is_dropping_keys: AtomicBool,
     pub(super) histories: HistoryCheck,
     /// Whether the disks of this node and its peers answer in time.
     pub disk: SharedDiskState,
@@ -130,6 +134,8 @@ impl Cluster {
             seed: node_state.seed(),
             config_check: ConfigCheck::new(nodes.len()),
             is_undersized: AtomicBool::new(false),
+            has_much_damage: AtomicBool::new(false),
+            is_dropping_keys: AtomicBool::new(false),
             histories: HistoryCheck::new(node_state, id, &nodes),
             disk: SharedDiskState::default(),
             advertised: AdvertisedAddresses::new(id, client_address),

@@ -8,10 +8,12 @@ use kvorum_resp::reply::Reply;
 /// The meaning of the columns, which decides how they are merged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ColumnMerge {
-    /// The number of exchanges started.
+    /// The number of exchanges or scrubs started.
     Started,
     /// The counters in [`PROGRESS`].
     Progress,
+    /// The counters in [`SCRUB_PROGRESS`].
+    ScrubProgress,
     /// Vnodes compared, vnodes that differ, keys that differ, the stalest replica, and its
     /// staleness in milliseconds; then every unreachable replica. The last part is this node's own:
     /// its overdue tombstones, their age in milliseconds, and the nodes that they wait for.
@@ -30,6 +32,18 @@ const PROGRESS: [&str; 8] = [
     "bytes-received",
 ];
 
+/// The fields of `KV.REPAIR SCRUB STATUS`.
+const SCRUB_PROGRESS: [&str; 8] = [
+    "nodes",
+    "running",
+    "failed",
+    "bytes",
+    "bytes-done",
+    "damage-found",
+    "keys-restored",
+    "keys-unreadable",
+];
+
 impl ColumnMerge {
     /// Writes the merged reply.
     pub(crate) fn write<'a>(self, parts: impl Iterator<Item = &'a [u8]>, reply: &mut Reply) {
@@ -39,9 +53,10 @@ impl ColumnMerge {
         let sum = |column| parts.iter().map(|part| at(part, column)).sum::<i64>();
         match self {
             ColumnMerge::Started => reply.integer(sum(0)),
-            ColumnMerge::Progress => {
-                reply.map(PROGRESS.len());
-                for (column, name) in PROGRESS.iter().enumerate() {
+            ColumnMerge::Progress | ColumnMerge::ScrubProgress => {
+                let names = if self == ColumnMerge::Progress { PROGRESS } else { SCRUB_PROGRESS };
+                reply.map(names.len());
+                for (column, name) in names.iter().enumerate() {
                     reply.bulk(name.as_bytes());
                     reply.integer(sum(column));
                 }

@@ -22,6 +22,7 @@ impl Engine {
     pub(crate) fn attach(&self, group: &Arc<Engine>) {
         group.set_maxmemory(self.budget.load(Ordering::Relaxed));
         group.set_data_limits(self.data_limits().disk, self.eviction_policy());
+        group.store.damage.set_repairer(&self.damage_found);
         self.attached.write().push(group.clone());
         self.share_memory(resident_bytes());
     }
@@ -42,7 +43,7 @@ impl Engine {
         self.attached.read().iter().any(|other| Arc::ptr_eq(other, group))
     }
 
-    /// Has compaction look at the WAL of this group.
+    /// Has compaction look at the WAL.
     pub(crate) fn wake_compaction(&self) {
         self.maintenance.compaction().wake_if_idle();
     }

@@ -111,6 +111,13 @@ impl Engine {
         self.damaged.count()
     }
 
+    /// The keys whose values this node has found unreadable, and has not restored.
+    pub(crate) fn unreadable_keys(&self) -> Vec<Vec<u8>> {
+        let groups = self.attached();
+        let stores = groups.iter().map(|group| &group.store).chain([&self.store]);
+        stores.flat_map(|store| store.damage.keys()).map(|(_, key)| key).collect()
+    }
+
     /// Whether replicated writes are currently not stored.
     pub(crate) fn is_ignoring_changes(&self) -> bool {
         self.log_outages.current().is_some()

@@ -159,6 +159,10 @@ impl Engine {
         }
         for damage in &report.corruptions {
             self.node_state.damaged_files.record(format!("log/{}", damage.segment_path()));
+            // A single node keeps the evidence for its operator.
+            if !damage.is_absence() && !self.store.is_single_node() {
+                self.store.damage.record_segment(damage.lane.into(), damage.segment);
+            }
         }
         for cut in &report.torn_tails {
             warn!("truncated a torn tail of the WAL: {cut}");
@@ -301,6 +305,13 @@ impl Engine {
         self.attached().iter().for_each(|group| group.update_maintenance_metrics());
         self.metrics.damaged_vnodes.set(self.vnodes_damaged() as u64);
         self.metrics.damaged_files.set(self.node_state.damaged_files.recent().len() as u64);
+    }
+
+    /// Whether compaction is on its way past a damaged segment, in this WAL or an attached one.
+    pub(crate) fn is_removing_damage(&self) -> bool {
+        let is_moving = || self.maintenance.compaction.status().blocked_reason().is_none();
+        self.store.damage.has_segments() && is_moving()
+            || self.attached().iter().any(|group| group.is_removing_damage())
     }
 
     /// Whether the WAL is idle and less than half of it is live, so that it can be compacted

@@ -13,12 +13,15 @@ mod defragmenter;
 pub mod jobs;
 pub(super) mod last_txns;
 mod maintenance;
+pub mod scrub;
 mod usage;
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
+
+use tokio::sync::Notify;
 
 use crate::common::clock::now;
 use crate::common::idle_gate::IdleGate;
@@ -42,6 +45,7 @@ use data_loss::{DamagedVnodes, LogOutages};
 use defragmenter::Defragmenter;
 use jobs::{BackgroundJob, JobStats};
 use maintenance::Maintenance;
+use scrub::Scrubber;
 
 /// Memory that a script may use however low `maxmemory` is.
 const SCRIPT_MEMORY_MIN: usize = 16 << 20;
@@ -158,6 +162,10 @@ pub struct Engine {
     pub(super) log: Option<Arc<Log>>,
     pub(super) node_state: Arc<NodeState>,
     pub(super) damaged: DamagedVnodes,
+    /// Wakes the repair of damage in this store, or in an attached one.
+    pub(super) damage_found: Arc<Notify>,
+    /// Verifies its WAL and the attached ones.
+    pub scrubber: Scrubber,
     /// While the WAL is not writable, replicated writes are not stored.
     pub(super) log_outages: LogOutages,
     /// Whether its `linear` group could commit only with a follower whose disk is full.
@@ -209,6 +217,8 @@ impl Engine {
             store,
             log,
             node_state,
+            damage_found: Arc::default(),
+            scrubber: Scrubber::default(),
             log_outages: LogOutages::default(),
             needs_full_follower: AtomicBool::new(false),
             is_near_eviction: AtomicBool::new(false),

@@ -19,11 +19,11 @@ use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::task::{Task, spawn, spawn_blocking};
 use kvorum_runtime::time::timeout;
 use kvorum_runtime::{info, warn};
-use kvorum_storage::log::Log;
 use kvorum_storage::log::disk::{DiskFile, FileMode, local_disk};
 use kvorum_storage::log::entries::SegmentPart;
 use kvorum_storage::log::position::pack_position;
 use kvorum_storage::log::segment::{lane_dir, segment_name};
+use kvorum_storage::log::{Log, SegmentInfo};
 
 use super::copy_message::{CopyChunk, CopyMessage, CopyOffset, FilePiece};
 use super::files::{GroupFiles, sync_dir};
@@ -42,6 +42,9 @@ const CHUNK_ATTEMPTS: usize = 3;
 
 /// The sender of an offer, its term, and the last entry of the copy.
 pub(super) type CopyOffer = (NodeId, Term, LogId);
+
+/// Tells whether a segment is intact up to that length. Blocks on the disk.
+pub(super) type SegmentVerifier = Arc<dyn Fn(SegmentInfo) -> io::Result<bool> + Send + Sync>;
 
 /// Reads entries after `after`; `None` if the WAL no longer has them. `resume` is where the last
 /// read for this follower has ended. Blocks on the disk.
@@ -169,7 +172,12 @@ impl LaneCopies {
 
     /// Answers a request for that copy from `at` on, and returns where its segment starts. `None`
     /// if that is gone.
-    pub(super) fn send_chunks(&mut self, to: NodeId, at: CopyOffset) -> Option<LanePosition> {
+    pub(super) fn send_chunks(
+        &mut self,
+        to: NodeId,
+        at: CopyOffset,
+        verify: SegmentVerifier,
+    ) -> Option<LanePosition> {
         let source = self.sources.get_mut(&to)?;
         let (segment, ..) = *source.parts.get(at.file as usize)?;
         while source.in_flight.pop_front().is_some_and(|end| end != at) {}
@@ -177,7 +185,8 @@ impl LaneCopies {
             let at = source.in_flight.back().copied().unwrap_or(at);
             let Some((reads, end)) = source.plan_chunk(at) else { break };
             let (links, group, files) = (self.links.clone(), self.group, source.parts.len() as u64);
-            let send = move || match reads.into_iter().map(read_piece).collect() {
+            let verify = verify.clone();
+            let send = move || match reads.into_iter().map(|it| read_piece(it, &verify)).collect() {
                 Ok(pieces) => {
                     let chunk = CopyMessage::Chunk(CopyChunk { at, files, pieces });
                     let frames =
@@ -244,8 +253,15 @@ fn enqueue(last: &mut Option<Task<()>>, work: impl Future<Output = ()> + Send + 
     }));
 }
 
-/// Reads a chunk's worth of a segment's file from `offset` on. Blocks on the disk.
-fn read_piece((segment, file, file_len, offset): PieceRead) -> io::Result<FilePiece> {
+/// Reads a chunk's worth of a segment's file from `offset` on. Its first chunk is sent only if all of
+/// it is intact. Blocks on the disk.
+fn read_piece(
+    (segment, file, file_len, offset): PieceRead,
+    verify: &SegmentVerifier,
+) -> io::Result<FilePiece> {
+    if offset == 0 && !verify(SegmentInfo { number: segment, len: file_len })? {
+        return Err(io::Error::other("the log is damaged"));
+    }
     let mut bytes = vec![0; file_len.saturating_sub(offset).min(CHUNK_SIZE as u64) as usize];
     match file.read_at(offset, &mut bytes)? == bytes.len() {
         true => Ok(FilePiece { segment, file_len, bytes }),

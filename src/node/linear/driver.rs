@@ -42,7 +42,7 @@ use kvorum_storage::scrub::verify_segment;
 use kvorum_storage::store::point_in_time::PointInTime;
 use kvorum_value::record::LARGE_RECORD_SIZE;
 
-use super::catch_up::{CopyOffer, LaneCopies, read_stored};
+use super::catch_up::{CopyOffer, LaneCopies, SegmentVerifier, read_stored};
 use super::copy_message::CopyMessage;
 use super::link::{GroupChannel, GroupLinks, PartWriter, Urgency};
 use super::receipts::ReceiptMailbox;
@@ -86,6 +86,8 @@ pub(super) enum GroupEvent {
     /// The result of reading entries for a follower in this term.
     Stored(NodeId, Term, Option<(StoredEntries, PlacedSeal)>),
     CopyFetched(CopyOffer, std::io::Result<()>),
+    /// A segment of a follower's copy is damaged.
+    CopyDamaged,
     /// Hand leadership to another voter; with `true`, for good. The answer is whether that began.
     Transfer(bool, oneshot::Sender<bool>),
     Recover(oneshot::Sender<Result<NodeId, String>>),
@@ -365,7 +367,7 @@ impl GroupDriver {
             GroupEvent::Copy(from, CopyMessage::Request(at))
                 if self.copies.is_offered(from, at) =>
             {
-                match self.copies.send_chunks(from, at) {
+                match self.segment_verifier().and_then(|it| self.copies.send_chunks(from, at, it)) {
                     Some(position) => self.replica.advance_retention(from, position),
                     None => self.replica.end_retention(from),
                 }
@@ -393,6 +395,7 @@ impl GroupDriver {
             }
             GroupEvent::Stored(to, term, None) => self.offer_copy(to, term, now),
             GroupEvent::CopyFetched(offer, result) => self.on_copy_fetched(offer, result, now),
+            GroupEvent::CopyDamaged => _ = self.replica.transfer_leadership(now.0),
             GroupEvent::Transfer(is_final, answer) => {
                 if is_final {
                     self.replica.stop_campaigning();
@@ -422,8 +425,30 @@ impl GroupDriver {
         self.replica.set_leader_ranks(topology.leader_ranks(&group.spec));
     }
 
+    /// What checks a segment before it is sent; `None` while the WAL is known to be damaged.
+    fn segment_verifier(&self) -> Option<SegmentVerifier> {
+        let GroupStore { scheduler, log, .. } =
+            self.store.as_ref().filter(|it| !it.is_damaged())?;
+        let (store, log, handle) =
+            (scheduler.engine.store.clone(), log.clone(), self.handle.clone());
+        Some(Arc::new(move |segment| {
+            if store.damage.has_segments() {
+                return Ok(false);
+            }
+            let is_intact = verify_segment(&store, &log, segment)?;
+            if !is_intact {
+                handle.post(GroupEvent::CopyDamaged);
+            }
+            Ok(is_intact)
+        }))
+    }
+
     fn offer_copy(&mut self, to: NodeId, term: Term, now: (MonotonicMs, UnixMs)) {
         let Some(store) = self.store.as_ref().filter(|_| self.replica.has_lane()) else { return };
+        if store.is_damaged() {
+            // Compaction has to remove the damage first.
+            return self.replica.end_retention(to);
+        }
         let end = self.replica.sealed_position();
         store.log.write_entries(end, false);
         if store.log.entry_progress().is_some_and(|(written, _)| written >= end) {
@@ -611,6 +636,7 @@ impl GroupDriver {
         let (handle, store) = (self.handle.clone(), self.store.take());
         handle.loader.group.set_scheduler(None);
         self.read_until.clear();
+        let lacks_value = store.as_ref().is_some_and(|store| store.lacks_value);
         self.loading = Some(spawn(async move {
             let loader = handle.loader.clone();
             let is_clean =
@@ -618,8 +644,9 @@ impl GroupDriver {
             if !is_clean.unwrap_or(false) {
                 sleep(DISK_RETRY_PAUSE).await;
             }
-            if let Some((loaded, store)) =
-                handle.retry("load the log", move |loader| loader.reload(&effect)).await
+            if let Some((loaded, store)) = handle
+                .retry("load the log", move |loader| loader.reload(&effect, lacks_value))
+                .await
             {
                 handle.post(GroupEvent::Loaded(loaded, store));
             }

@@ -22,7 +22,7 @@ use kvorum_linear::replica::{Effect, LoadedLane};
 use kvorum_raft::config::RaftConfig;
 use kvorum_raft::log::Term;
 use kvorum_runtime::{error, info, warn};
-use kvorum_storage::load::remove_torn_tail;
+use kvorum_storage::load::{UNREADABLE_BASE, remove_torn_tail};
 use kvorum_storage::log::disk::local_disk;
 use kvorum_storage::log::{self, Log, LogLayout};
 use kvorum_storage::node_state::{GROUPS_DIR, LastShutdown};
@@ -54,6 +54,8 @@ pub(super) struct GroupStore {
     vnodes: std::ops::Range<u16>,
     /// The last term in which commands could run on it.
     served_term: Term,
+    /// Whether an entry needs a value that is damaged here, and gone on the other replicas.
+    pub(super) lacks_value: bool,
 }
 
 impl GroupStore {
@@ -63,6 +65,11 @@ impl GroupStore {
             Some(_) if self.log.has_failed_write() => DiskHealth::Failing,
             Some(_) => DiskHealth::Full,
         }
+    }
+
+    /// Whether the WAL has a segment that is known to be damaged.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.scheduler.engine.store.damage.has_segments()
     }
 
     /// Whether the WAL retains too much, on a `node` that has it attached.
@@ -123,8 +130,10 @@ impl Lane for GroupLane<'_> {
     }
 
     fn append(&mut self, frames: &[u8], seal: &Seal) -> Option<LanePosition> {
-        let store = self.0.as_ref()?;
+        let store = self.0.as_mut()?;
         if let Err(why) = store.scheduler.engine.store.apply_entry(frames, &store.vnodes) {
+            store.lacks_value =
+                why == UNREADABLE_BASE && store.scheduler.engine.store.damage.key_count() > 0;
             error!(index = seal.id.index.0, %why, "cannot apply an entry of the leader; reloading");
             return None;
         }
@@ -166,7 +175,12 @@ impl StoreLoader {
     }
 
     /// Does what `effect` asks of the closed WAL, and loads it. May be repeated after an error.
-    pub(super) fn reload(&self, effect: &Effect) -> io::Result<(LoadedLane, Option<GroupStore>)> {
+    /// `lacks_value`: as in [`GroupStore`].
+    pub(super) fn reload(
+        &self,
+        effect: &Effect,
+        lacks_value: bool,
+    ) -> io::Result<(LoadedLane, Option<GroupStore>)> {
         let group = self.group.spec.id.0;
         match effect {
             Effect::InstallCopy => self.files.commit_copy()?,
@@ -187,7 +201,18 @@ impl StoreLoader {
         let damaged = &self.node.engine.node_state.damaged_files;
         if local_disk().exists(&self.files.log_dir()) {
             self.files.record_log();
-            match self.load(if let Effect::Reload(keep) = effect { *keep } else { Keep::All }) {
+            let loaded = match effect {
+                Effect::Reload(_) if lacks_value => Err(corrupt("a value is damaged")),
+                Effect::Reload(keep) => self.load(*keep),
+                _ => self.load(Keep::All),
+            };
+            match loaded {
+                Err(why)
+                    if why.kind() == ErrorKind::InvalidData && *effect == Effect::InstallCopy =>
+                {
+                    error!(group, %why, "the copy of a linear group is corrupt; waiting for another");
+                    self.files.remove_log()?;
+                }
                 Err(why) if why.kind() == ErrorKind::InvalidData => {
                     let path = self.files.set_log_aside()?;
                     error!(group, %why, ?path, "the log of a linear group is corrupt and was set aside; waiting for a copy from the leader");
@@ -244,7 +269,8 @@ impl StoreLoader {
         );
         let gate = scheduler.local.scope.as_ref().expect("the scheduler of a group").gate.clone();
         let vnodes = self.group.spec.vnodes.clone();
-        let store = GroupStore { scheduler, log, gate, vnodes, served_term: Term(0) };
+        let store =
+            GroupStore { scheduler, log, gate, vnodes, served_term: Term(0), lacks_value: false };
         Ok((LoadedLane::Entries(stored, end), Some(store)))
     }
 

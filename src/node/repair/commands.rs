@@ -8,12 +8,15 @@
 //!  reply   ◄── numbers, summed            ◄──   divergence: dry runs, awaited
 //! ```
 //!
+//! `KV.REPAIR SCRUB` has every reachable node [verify its disk](crate::engine::scrub) instead.
+//!
 //! Invariant: every dry run is reported exactly once, when it finishes or its link closes, so
 //! KV.DIVERGENCE always gets a reply.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::column_merge::ColumnMerge;
 use crate::common::reply_queue::ReplyBytes;
@@ -48,6 +51,8 @@ enum RepairRequest {
     Repair,
     Progress,
     Divergence,
+    Scrub,
+    ScrubProgress,
 }
 
 /// Parses the request: the operation, and its vnode unless it covers all.
@@ -64,6 +69,14 @@ fn parse_repair_request(
         [arg] if repairs && arg.eq_ignore_ascii_case(b"status") => {
             Ok((RepairRequest::Progress, None))
         }
+        [arg] if repairs && arg.eq_ignore_ascii_case(b"scrub") => Ok((RepairRequest::Scrub, None)),
+        [arg, next]
+            if repairs
+                && arg.eq_ignore_ascii_case(b"scrub")
+                && next.eq_ignore_ascii_case(b"status") =>
+        {
+            Ok((RepairRequest::ScrubProgress, None))
+        }
         [arg] => {
             let number = std::str::from_utf8(arg).ok().and_then(|text| text.parse().ok());
             let vnode = number.filter(|&vnode: &u16| vnode < vnodes).ok_or_else(|| {
@@ -77,7 +90,8 @@ fn parse_repair_request(
 
 const fn columns_of(kind: RepairRequest) -> ColumnMerge {
     match kind {
-        RepairRequest::Repair => ColumnMerge::Started,
+        RepairRequest::Repair | RepairRequest::Scrub => ColumnMerge::Started,
+        RepairRequest::ScrubProgress => ColumnMerge::ScrubProgress,
         RepairRequest::Progress => ColumnMerge::Progress,
         RepairRequest::Divergence => ColumnMerge::Divergence,
     }
@@ -203,7 +217,17 @@ impl RepairService {
         };
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
         let mut uncoordinated = DivergenceResult::default();
-        let asked = self.cluster.vnodes().filter(|vnode| one.is_none_or(|one| one == *vnode));
+        let is_scrub = matches!(kind, RepairRequest::Scrub | RepairRequest::ScrubProgress);
+        if is_scrub {
+            let can_scrub = |&peer: &MemberIndex| {
+                self.replication.is_linked(peer)
+                    && self.replication.supports(peer, Capability::KeyCopies)
+            };
+            let nodes = self.cluster.peers().filter(can_scrub).chain([self.cluster.routes.me()]);
+            parts.extend(nodes.map(|node| (node, Vec::new())));
+        }
+        let asked =
+            self.cluster.vnodes().filter(|vnode| !is_scrub && one.is_none_or(|one| one == *vnode));
         let (linear, asked): (Vec<_>, Vec<_>) =
             asked.partition(|vnode| self.executor.groups.contains(*vnode));
         if asked.is_empty() && !linear.is_empty() {
@@ -292,6 +316,11 @@ impl RepairService {
         let numbers = match parse_repair_request(request, what, self.cluster.routes.vnodes()) {
             Ok((RepairRequest::Repair, _)) => vec![self.schedule_repair(vnodes) as i64],
             Ok((RepairRequest::Progress, _)) => self.repair_progress(),
+            Ok((RepairRequest::Scrub, _)) => {
+                self.engine.scrubber.request();
+                vec![1]
+            }
+            Ok((RepairRequest::ScrubProgress, _)) => self.scrub_progress(),
             Ok((RepairRequest::Divergence, _)) => {
                 match self.start_divergence_check(batch, vnodes, reply_to) {
                     Some(numbers) => numbers,
@@ -329,6 +358,23 @@ impl RepairService {
         let counts = self.exchange_counts().into_iter().zip(repair.baseline);
         numbers.extend(counts.map(|(now, before)| now.saturating_sub(before) as i64));
         numbers
+    }
+
+    /// A scrub counts as running until compaction has passed the damage, or is stuck at it.
+    fn scrub_progress(&self) -> Vec<i64> {
+        let (scrub, metrics) = (self.engine.scrubber.stats(), &self.metrics);
+        let is_running = scrub.is_running || self.engine.is_removing_damage();
+        let numbers = [
+            1,
+            is_running.into(),
+            scrub.has_failed.into(),
+            scrub.total,
+            scrub.done,
+            metrics.damage_found.value(),
+            metrics.keys_restored.value(),
+            self.engine.unreadable_keys().len() as u64,
+        ];
+        numbers.map(|number| number as i64).into()
     }
 
     fn exchange_counts(&self) -> [u64; 5] {

@@ -62,8 +62,9 @@ impl RepairService {
         };
         let Some(log) = self.engine.log.clone().filter(|_| !is_recorded()) else { return };
         let is_over = |repair: &RepairService| {
-            let restored =
-                repair.cluster.unsettled.read(|pending| pending.recovery().is_complete());
+            // In this order, because the recovery has begun once the keys are dropped.
+            let restored = !repair.cluster.is_dropping_keys.load(Ordering::Acquire)
+                && repair.cluster.unsettled.read(|pending| pending.recovery().is_complete());
             restored && !repair.engine.is_ignoring_changes() && repair.engine.vnodes_damaged() == 0
         };
         if !is_over(self) || self.engine.is_clearing_loss.swap(true, Ordering::AcqRel) {

@@ -4,6 +4,7 @@ pub(crate) mod absent_peers;
 mod author_progress;
 pub(super) mod check_reply;
 pub(super) mod commands;
+mod damage;
 pub mod data_loss;
 pub(crate) mod disputes;
 pub(super) mod exchange;
@@ -64,6 +65,7 @@ pub struct RepairService {
     pub(super) waivers: WaiverService,
     check_replies: check_reply::HeldCheckReplies,
     resends: SharedResendState,
+    damage: damage::DamageRepairs,
     /// Disputes about values that one replica omits.
     pub(crate) disputes: Arc<DisputeResolver>,
     /// Hinted handoff.
@@ -123,6 +125,7 @@ impl RepairService {
             disputes,
             check_replies: Default::default(),
             resends: SharedResendState::default(),
+            damage: Default::default(),
             hints,
             gc,
             accept_damage: options.accept_damage,

@@ -83,6 +83,7 @@ impl OwnedTestMessage {
             }
             kind::HISTORY => Message::History { body: bytes },
             kind::POLL => Message::Poll { body: bytes },
+            kind::KEY_COPY => Message::KeyCopy { body: bytes },
             kind::VOTES => Message::Votes { body: bytes },
             kind::RESUME_POINTS => Message::ResumePoints { body: bytes },
             kind::BARRIER => {

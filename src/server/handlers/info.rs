@@ -496,6 +496,9 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
     text.field("rdb_current_bgsave_time_sec", seconds_running(&log.snapshot, now));
     text.field("rdb_saves", log.snapshot.succeeded);
     text.field("last_backup_time", node.backups.last().0 / 1_000);
+    let scrub = node.engine.scrubber.stats();
+    text.field("scrub_in_progress", u8::from(scrub.is_running));
+    text.field("last_scrub_time", scrub.last_ended.0 / 1_000);
     text.field("aof_enabled", 1);
     text.field("aof_rewrite_in_progress", u8::from(log.rewrite.running_since.is_some()));
     text.field("aof_rewrite_scheduled", 0);

@@ -127,6 +127,8 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
     set.gauge("expiring_keys", "Keys with a TTL.", expiring);
     let help = "When the last good backup began, in Unix time; 0 if the node knows of none.";
     set.gauge("last_backup_timestamp_seconds", help, server.node.backups.last().0 / 1_000);
+    let help = "When the last scrub ended, in Unix time; 0 if none has.";
+    set.gauge("last_scrub_timestamp_seconds", help, engine.scrubber.stats().last_ended.0 / 1_000);
     let stats = engine.memory();
     set.gauge("hot_keys", "Keys and tombstones that are entirely in memory.", stats.hot_keys);
     set.gauge("cold_keys", "Keys whose value is only on disk.", stats.cold_keys);

@@ -5,6 +5,7 @@
 
 mod blocking_pops;
 mod clocks;
+mod damage;
 mod data_loss;
 mod differing_settings;
 mod disk_stalls;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, ExitStatus};
 use std::rc::Rc;
 use std::time::Duration;
@@ -65,6 +65,13 @@ impl Hosts {
 }
 
 /// Processes.
+/// What a disk does to stored bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Damage {
+    FlippedBit,
+    LostSector,
+}
+
 impl Cluster {
     pub(super) fn spawn(&mut self, node: usize) {
         self.hosts.testbed.start_with(node, self.server_args(node)).expect("valid flags");
@@ -228,6 +235,40 @@ impl Cluster {
         let (disk, path) = (self.disk(node), self.hosts.testbed.data_dir(node).join(name));
         disk.open_or_create(&path, FileMode::Normal).expect("a file");
         disk.set_bytes(&path, bytes);
+    }
+
+    fn damage(&self, node: usize, path: &Path, offset: usize, damage: Damage) {
+        match damage {
+            Damage::FlippedBit => {
+                self.disk(node).flip(path, 8 * offset as u64 + fastrand::u64(..8))
+            }
+            Damage::LostSector => self.disk(node).lose_sector(path, offset as u64),
+        }
+    }
+
+    /// Damages these bytes wherever the node's files have them.
+    pub(crate) fn damage_bytes(&self, node: usize, bytes: &[u8], damage: Damage) {
+        let disk = self.disk(node);
+        for path in disk.paths() {
+            let file = disk.bytes(&path).unwrap_or_default();
+            memchr::memmem::find_iter(&file, bytes)
+                .for_each(|at| self.damage(node, &path, at, damage));
+        }
+    }
+
+    /// Damages a random place of a segment or key file, half of the time near one of its ends.
+    pub(crate) fn damage_log(&self, node: usize, damage: Damage) {
+        let disk = self.disk(node);
+        let is_of_log =
+            |path: &PathBuf| path.extension().is_some_and(|it| it == "seg" || it == "hint");
+        let files = disk.paths().into_iter().filter(is_of_log);
+        let files = files.filter_map(|path| Some((disk.bytes(&path)?.len(), path)));
+        // A file of two blocks that both fail looks like a failed disk.
+        let (len, path) =
+            fastrand::choice(Vec::from_iter(files.filter(|it| it.0 > 16 << 10))).expect("a log");
+        let near = fastrand::usize(..100);
+        let places = [near, len - 1 - near, fastrand::usize(..len), fastrand::usize(..len)];
+        self.damage(node, &path, places[fastrand::usize(..4)], damage);
     }
 
     /// The names of the WAL segments below a directory of the data directory.

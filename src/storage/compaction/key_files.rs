@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use crate::load::key_file::{KeyFileBuilder, key_file_number};
+use crate::load::key_file::{KeyFileBuilder, key_file_name, key_file_number};
 use crate::log::Log;
+use crate::log::disk::remove_if_exists;
 use crate::log::frame::FrameKind;
 use crate::log::scan::{CHUNK, FrameScanner, LaneIdentity, ScanItem};
 use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir};
@@ -56,6 +57,13 @@ impl KeyFileWriter {
     /// Key files written so far.
     pub(super) fn written(&self) -> u64 {
         self.written
+    }
+
+    /// Removes the damaged key file of a segment, so that it gets a new one.
+    pub(super) fn discard(&mut self, lane: usize, number: u32) -> io::Result<()> {
+        self.done[lane].iter_mut().for_each(|done| _ = done.remove(&number));
+        let dir = self.log.dir().join(lane_dir(lane as u16));
+        remove_if_exists(&**self.log.disk(), &dir.join(key_file_name(number)))
     }
 
     /// Does a bounded amount of work and returns the bytes scanned; `None` if no segment needs a
@@ -144,7 +152,7 @@ impl KeyFileWriter {
 enum KeyFileProgress {
     Partial,
     Complete,
-    /// The key file is too large, or the segment is corrupt (which compaction will report).
+    /// The key file is too large, or the segment is corrupt (which a read or the scrub will report).
     Abandoned,
 }
 

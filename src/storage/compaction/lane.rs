@@ -28,6 +28,8 @@ pub(super) struct LaneCompaction {
     pub(super) must_scan: bool,
     /// The disk ran full, and the lane has space to reclaim.
     pub(super) reclaims_space: bool,
+    /// The lane has a damaged segment, and is compacted until that is gone.
+    pub(super) is_damaged: bool,
     /// The last segment that a compaction request covers.
     pub(super) requested_through: Option<u32>,
     /// A scan that waits for the disk; `waits` counts its consecutive failures.

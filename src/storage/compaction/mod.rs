@@ -20,6 +20,7 @@
 //! scanned, provided there is space for a second copy of its live data. On a full disk it is
 //! scanned: that only needs space for the live data of one segment, and half a segment is still
 //! reserved when writes start to be rejected. A lane that waits for the disk yields to the others.
+//! A lane with a damaged segment is compacted until that is [gone](salvage).
 //!
 //! Invariants:
 //! - A segment is removed only after all its live frames have been rewritten and synced, with no
@@ -39,6 +40,7 @@ mod lane;
 mod large_values;
 mod overflow_pass;
 pub(super) mod rewrite;
+mod salvage;
 pub(super) mod segment_scan;
 pub mod snapshot;
 
@@ -105,7 +107,7 @@ pub struct StuckLane {
 /// Why compaction of a lane cannot proceed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StuckReason {
-    /// Corrupt bytes.
+    /// Damaged values that are not in memory, and that no replica has restored.
     Corruption,
     /// A record of a value that has outgrown the maximum frame size and so cannot be moved.
     RecordTooLarge,
@@ -119,7 +121,7 @@ impl fmt::Display for StuckLane {
             StuckReason::Corruption => write!(
                 f,
                 "{dir}/{name} is corrupt at offset {offset}; compaction of this lane resumes \
-                 once it can be rewritten from memory"
+                 once its unreadable keys are restored, overwritten or deleted"
             ),
             StuckReason::RecordTooLarge => write!(
                 f,
@@ -391,7 +393,7 @@ impl Compactor {
         let Some(work) = &self.job else { return RATE_MIN * 8 };
         let mut bytes = self.bytes(work.lane());
         let lane = &mut self.lanes[work.lane()];
-        let least = if lane.requested_through.is_some() || lane.reclaims_space {
+        let least = if lane.requested_through.is_some() || lane.reclaims_space || lane.is_damaged {
             RATE_URGENT
         } else {
             RATE_MIN
@@ -461,9 +463,11 @@ impl Compactor {
         for number in 0..self.lanes.len() {
             let now = self.bytes(number);
             let bytes = self.with_oldest_moved(number).unwrap_or(now);
-            let oldest = self.log.segments(number).first().copied();
             let is_stuck = self.lanes[number].stuck && !self.can_rewrite(number);
+            let is_damaged = self.seal_damage(number);
+            let oldest = self.log.segments(number).first().copied();
             let lane = &mut self.lanes[number];
+            lane.is_damaged = is_damaged;
             lane.requested_through = lane
                 .requested_through
                 .filter(|last| oldest.is_some_and(|oldest| oldest.number <= *last));
@@ -473,7 +477,8 @@ impl Compactor {
             let Some(oldest) = oldest.filter(|_| !is_stuck) else { continue };
             let need = (Reverse(lane.waits), bytes.rate());
             let more = most.is_none_or(|(_, _, before)| need > before);
-            if (lane.running || lane.requested_through.is_some() && !lane.stuck) && more {
+            let is_wanted = is_damaged || lane.requested_through.is_some();
+            if (lane.running || is_wanted && !lane.stuck) && more {
                 most = Some((number, oldest, need));
             }
         }
@@ -493,6 +498,19 @@ impl Compactor {
         Some(CompactionJob::Scan(begun.unwrap_or_else(|| self.begin_scan(lane, oldest))))
     }
 
+    /// Whether a lane has a damaged segment that can be compacted. The active one is sealed for that.
+    fn seal_damage(&self, lane: usize) -> bool {
+        let damage = &self.store.damage;
+        if !damage.has_segments() {
+            return false;
+        }
+        let oldest = self.log.written_segments(lane).first().map_or(u32::MAX, |it| it.number);
+        let Some(last) = damage.last_segment(lane, oldest) else { return false };
+        let is_sealed = self.log.segments(lane).last().is_some_and(|it| it.number >= last);
+        // After a failure, the next job tries again.
+        is_sealed || self.log.roll().is_ok()
+    }
+
     /// In a group's log each removal waits for a commit. One segment per round trip may be less than
     /// is written, so a scan covers as many as the lane is behind.
     fn begin_scan(&self, lane: usize, oldest: SegmentInfo) -> SegmentScan {
@@ -510,8 +528,7 @@ impl Compactor {
     }
 
     /// Whether rewriting a lane is cheaper than scanning it, or the only option, and there is
-    /// enough space. Corruption does not prevent a rewrite: either memory has the data, or recovery
-    /// has already detected the loss.
+    /// enough space.
     fn can_rewrite(&self, lane: usize) -> bool {
         let bytes = self.bytes(lane);
         let must_scan = self.lanes[lane].must_scan || self.has_cold(lane);
@@ -583,11 +600,16 @@ impl Compactor {
                 lane.waiting = Some(walk);
                 CompactionStep::Waiting
             }
-            Err(SegmentScanError::Corrupt(offset)) => {
-                self.mark_stuck(&walk, offset, StuckReason::Corruption)
+            Err(SegmentScanError::Unreadable(offset)) => {
+                self.report_stuck(&walk, offset, StuckReason::Corruption);
+                let lane = &mut self.lanes[walk.lane];
+                (lane.waits, lane.waiting) = (lane.waits + 1, Some(walk));
+                CompactionStep::Waiting
             }
             Err(SegmentScanError::TooLarge(offset)) => {
-                self.mark_stuck(&walk, offset, StuckReason::RecordTooLarge)
+                self.report_stuck(&walk, offset, StuckReason::RecordTooLarge);
+                self.lanes[walk.lane].stuck = true;
+                CompactionStep::Progress { bytes: 0 }
             }
         }
     }
@@ -631,7 +653,6 @@ impl Compactor {
                 }
                 lane.restart_pass(last, stored);
                 lane.stuck = false;
-                self.shared.status.lock().stuck.retain(|stuck| stuck.lane != rewrite.lane);
                 return CompactionStep::Progress { bytes: 0 };
             }
             Ok(RewriteStep::Failed) => return CompactionStep::Progress { bytes: 0 },
@@ -714,6 +735,7 @@ impl Compactor {
             removed => removed,
         }?;
         let mut status = self.shared.status.lock();
+        status.stuck.retain(|stuck| (stuck.lane, stuck.number) != (lane, number));
         status.segments += 1;
         status.removed += len;
         if self.lanes[lane].requested_through.is_some_and(|last| number <= last) {
@@ -723,6 +745,10 @@ impl Compactor {
     }
 
     fn step_key_file(&mut self) -> CompactionStep {
+        for (lane, number) in self.store.damage.take_key_files() {
+            // A start ignores one that stays.
+            let _ = self.key_files.discard(lane, number);
+        }
         if !self.shared.key_files.load(Ordering::Relaxed) {
             return CompactionStep::Idle;
         }
@@ -739,22 +765,15 @@ impl Compactor {
         }
     }
 
-    fn mark_stuck(
-        &mut self,
-        walk: &SegmentScan,
-        offset: u64,
-        reason: StuckReason,
-    ) -> CompactionStep {
+    /// Reports that a scan cannot proceed, which fails a request for its lane.
+    fn report_stuck(&mut self, walk: &SegmentScan, offset: u64, reason: StuckReason) {
         let stuck = StuckLane { lane: walk.lane, number: walk.segment.number, offset, reason };
-        let lane = &mut self.lanes[stuck.lane];
-        (lane.stuck, lane.requested_through) = (true, None);
-        let why = stuck.to_string();
-        let mut status = self.shared.status.lock();
-        status.last_failed = true;
+        let (why, mut status) = (stuck.to_string(), self.shared.status.lock());
+        status.last_failed |= self.lanes[stuck.lane].requested_through.take().is_some();
+        status.stuck.retain(|other| other.lane != stuck.lane);
         status.stuck.push(stuck);
         drop(status);
         self.report_error(why);
-        CompactionStep::Progress { bytes: 0 }
     }
 
     /// Logs an error, unless it repeats the previous one.

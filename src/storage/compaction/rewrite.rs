@@ -229,7 +229,7 @@ impl LaneRewrite {
 }
 
 /// Whether the key's state may depend on frames in segments up to `last`.
-fn may_depend_on_segments_through(block: &Block, last: u32) -> bool {
+pub(super) fn may_depend_on_segments_through(block: &Block, last: u32) -> bool {
     block.position().is_none_or(|place| place.segment <= last)
 }
 

@@ -22,7 +22,7 @@ use crate::load::replay::KeyFrame;
 use crate::log::entries::leaves_space_for_seals;
 use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::log::position::LogPosition;
-use crate::log::scan::{FrameScanner, ScanItem};
+use crate::log::scan::{AffectedVnodes, FrameScanner, ScanItem};
 use crate::log::{CommitPoint, Log, LogError, SegmentInfo};
 use crate::store::Store;
 use crate::store::overflow::fetch::{fetch_for_frames, has_keys_on_disk};
@@ -36,6 +36,7 @@ use kvorum_value::record;
 use super::key_files::{SegmentReader, scan};
 use super::large_values::needs_off_lock_move;
 use super::overflow_pass::OverflowRelog;
+use super::salvage::Salvage;
 
 /// Maximum frames checked per acquisition of a vnode's lock.
 const LOCKED_FRAMES_MAX: usize = 64;
@@ -176,6 +177,9 @@ pub(crate) struct SegmentScan {
     cleared: Vec<LogPosition>,
     relog: OverflowRelog,
     batch: ScanBatch,
+    /// Whether all frames have been read.
+    is_scanned: bool,
+    salvage: Box<Salvage>,
     unwritten: UnwrittenBytes,
     /// Move the next very large collection under the lock, because the off-lock move failed.
     force_locked: bool,
@@ -192,7 +196,8 @@ pub(crate) struct SegmentScan {
 /// Why a scan cannot continue.
 pub(crate) enum SegmentScanError {
     Disk(io::Error),
-    Corrupt(u64),
+    /// The damage at this offset has the values of keys that no replica has restored.
+    Unreadable(u64),
     /// The value of the key at this offset exceeds the maximum frame size.
     TooLarge(u64),
 }
@@ -220,6 +225,8 @@ impl SegmentScan {
             cleared: store.clear_positions(),
             relog: OverflowRelog::new(log, store, lane, number),
             batch: ScanBatch::default(),
+            is_scanned: false,
+            salvage: Box::default(),
             unwritten: UnwrittenBytes::default(),
             force_locked: false,
             moved: 0,
@@ -245,9 +252,15 @@ impl SegmentScan {
     }
 
     /// Reads the next batch of frames. Returns `false` if none are left.
-    fn fill(&mut self, store: &Store) -> Result<bool, SegmentScanError> {
-        let SegmentScan { batch, scan, cleared, segment, is_lossy, .. } = self;
+    fn fill(&mut self, store: &Store, log: &Log) -> io::Result<bool> {
+        let SegmentScan { lane, batch, scan, cleared, segment, is_lossy, salvage, .. } = self;
         batch.clear();
+        let mut on_damage = |offset, suspect: AffectedVnodes| {
+            if !*is_lossy {
+                store.damage.record_segment(*lane, segment.number);
+                salvage.record(offset, suspect.in_lane(log.layout(), *lane as u16));
+            }
+        };
         let wanted = |header: &WalFrameHeader| {
             let is_key_frame = matches!(header.kind, FrameKind::State | FrameKind::Join);
             is_key_frame && cleared[header.vnode.index()].segment <= segment.number
@@ -277,17 +290,13 @@ impl SegmentScan {
                         }
                     }
                 }
-                ScanItem::Corrupt { .. } if *is_lossy => {}
-                ScanItem::Corrupt { range, .. } => {
-                    return Err(SegmentScanError::Corrupt(range.start));
-                }
+                ScanItem::Corrupt { range, suspect } => on_damage(range.start, suspect),
                 ScanItem::End => break,
             }
         }
         // The file may have been truncated.
-        let has_ended = batch.frames.is_empty() && scan.position() < segment.len;
-        if has_ended && !*is_lossy {
-            return Err(SegmentScanError::Corrupt(scan.position()));
+        if batch.frames.is_empty() && scan.position() < segment.len {
+            on_damage(scan.position(), AffectedVnodes::Lane);
         }
         batch.order.sort_unstable();
         Ok(!batch.is_done())
@@ -384,10 +393,23 @@ impl SegmentScan {
             self.unwritten.record(log, vnode, bytes);
             return Ok(Some(bytes));
         }
-        if self.batch.is_done() && !self.fill(store)? {
+        if self.batch.is_done() && !self.is_scanned {
+            self.is_scanned = !self.fill(store, log)?;
+        }
+        if !self.is_scanned {
+            return self.process_run(store, log).map(Some);
+        }
+        if self.salvage.is_done() {
             return Ok(None);
         }
-        self.process_run(store, log).map(Some)
+        if self.is_group && !leaves_space_for_seals(log, 2 * UNWRITTEN_MAX) {
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+        }
+        let (vnode, bytes) = self.salvage.step(store, self.segment.number)?;
+        store.spill_if_needed(UnixMs(0));
+        self.unwritten.record(log, vnode, bytes);
+        self.moved += bytes as u64;
+        Ok(Some(bytes))
     }
 
     /// Whether the moved frames must be written before more are moved.

@@ -13,9 +13,11 @@ use crate::log::position::unpack_position;
 use crate::log::segment::RECEIPTS;
 use crate::log::segment::lane_dir;
 use crate::store::Store;
+use crate::store::cold_read::{LoadOutcome, ReadMode};
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::wire::WireError;
+use kvorum_runtime::task::block_in_place;
 use kvorum_value::record::decode_key;
 
 use super::key_file::key_file_name;
@@ -64,6 +66,9 @@ impl Store {
                 self.prefetch(&keys, true);
             }
             for (header, frame) in batch {
+                if header.kind == FrameKind::Join {
+                    self.load_base(header.vnode, &frame[HEADER_SIZE..]);
+                }
                 self.write(header.vnode, UnixMs(0), |keys| {
                     let position = log.append_copy(header.vnode, |out| {
                         out.extend_from_slice(frame);
@@ -79,6 +84,18 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// Loads the key of a delta outside the lock, where it can wait for a repair. If that fails, the
+    /// delta does too.
+    fn load_base(&self, vnode: VnodeId, delta: &[u8]) {
+        let key = decode_key(delta).ok().filter(|_| self.sweep.budget() > 0);
+        let load = |key, mode| self.load(vnode, key, UnixMs(0), mode);
+        if let Some(key) = key
+            && !matches!(load(key, ReadMode::CachedOnly), LoadOutcome::Done)
+        {
+            let _ = block_in_place(|| load(key, ReadMode::Blocking));
+        }
     }
 }
 

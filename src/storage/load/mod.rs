@@ -74,6 +74,9 @@ const BYTES_PER_THREAD_MIN: u64 = 1 << 20;
 /// Limit on individually listed corruptions. The set of affected vnodes is always complete.
 const LISTED_MAX: usize = 1_000;
 
+/// Why a delta cannot be applied to a cold key.
+pub const UNREADABLE_BASE: WireError = WireError::Malformed("position of a cold record");
+
 /// Progress of a recovery, for other threads to read while it runs.
 #[derive(Debug, Default)]
 pub struct RecoveryProgress {
@@ -141,6 +144,11 @@ impl CorruptRange {
     /// The segment's path relative to the log directory.
     pub fn segment_path(&self) -> String {
         path_of(self.lane, self.segment)
+    }
+
+    /// Whether its bytes are missing rather than wrong.
+    pub fn is_absence(&self) -> bool {
+        matches!(self.corruption, Corruption::Missing(_) | Corruption::Truncated)
     }
 
     fn is_in_segment_of(&self, other: &CorruptRange) -> bool {
@@ -378,8 +386,8 @@ impl<'a> LaneReader<'a> {
         FrameScanner::new(self.home, segment.len, read)
     }
 
-    /// Reads bytes of a segment. A read error fails recovery instead of counting as corruption: the
-    /// data may be intact and readable later, and treating it as a torn tail would destroy it.
+    /// Reads bytes of a segment. The error of a failed disk fails recovery instead of counting as
+    /// corruption: the data may be readable later, and treating it as a torn tail would destroy it.
     fn read(self, number: u32, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         self.log.read_range(self.index(), number, offset, buffer).map_err(|error| {
             let path = path_of(self.home.lane, number);

@@ -12,6 +12,7 @@
 //! are: it appends a State frame with the current in-memory value, which makes all earlier frames
 //! of the key dead.
 
+use super::UNREADABLE_BASE;
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
 use crate::store::accounting::BlockStats;
@@ -77,7 +78,7 @@ impl VnodeWrite<'_> {
     }
 
     /// The same while the log is in use.
-    pub(super) fn apply_frame(
+    pub(crate) fn apply_frame(
         &mut self,
         kind: FrameKind,
         position: LogPosition,
@@ -188,13 +189,8 @@ impl VnodeWrite<'_> {
     /// Reads a cold key's entry from disk under the lock. Only for use without concurrent clients,
     /// or on rare paths.
     pub(crate) fn read_cold(&self, cold: &ColdRecord) -> Result<Entry, WireError> {
-        const LOST: WireError = WireError::Malformed("position of a cold record");
-        let log = self.journal.log().ok_or(LOST)?;
-        let payload = log.read(self.journal.vnode, cold.position, cold.size).map_err(|_| LOST)?;
-        let (key, record) = record::decode_with_seed(&payload, self.seed())?;
-        if key != cold.key {
-            return Err(LOST);
-        }
+        let payload = self.store.read_record(self.journal.vnode, cold).or(Err(UNREADABLE_BASE))?;
+        let (_, record) = record::decode_with_seed(&payload, self.seed())?;
         let mut entry = Entry::new();
         record.merge_into(&mut entry);
         Ok(entry)
@@ -254,7 +250,6 @@ impl VnodeWrite<'_> {
             "only live frames are relocated"
         );
         let KeyFrame { hash, key, payload, .. } = *frame;
-        let (journal, generation) = (self.journal, self.generation());
         // With its value, it spares the next scan the lookups of all frames of its size.
         if self.vnode.has_keys_on_disk()
             && recall(&mut self.table, (self.vnode, self.store), hash, key)
@@ -262,6 +257,15 @@ impl VnodeWrite<'_> {
             && let Some(cold) = self.find(hash, key).and_then(ColdRecord::of)
         {
             self.install_loaded(&cold, payload);
+        }
+        self.log_again(hash, key, payload)
+    }
+
+    /// The same for a key. If it is cold, `payload` must be its record.
+    pub(crate) fn log_again(&mut self, hash: u64, key: &[u8], payload: &[u8]) -> bool {
+        let (journal, generation) = (self.journal, self.generation());
+        if self.vnode.has_keys_on_disk() {
+            recall(&mut self.table, (self.vnode, self.store), hash, key);
         }
         let found = self.table.find_to_move(hash, key);
         let Some(block) = found else { return true };

@@ -103,6 +103,10 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
     /// Reads only from the page cache; `None` if the read would block.
     fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>>;
+    /// Reads from the disk itself and leaves the page cache as it is, where the file system can.
+    fn read_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.read_at(offset, buffer)
+    }
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Truncates the file, or extends it with zeros.
@@ -289,6 +293,13 @@ impl DiskFile for RealFile {
 
     fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         file_calls::read_if_cached(&self.0, offset, buffer)
+    }
+
+    fn read_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        match file_calls::read_direct(&self.0, offset, buffer)? {
+            Some(read) => Ok(read),
+            None => self.read_at(offset, buffer),
+        }
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -41,6 +41,46 @@ pub(super) fn read_if_cached(_: &File, _: u64, _: &mut [u8]) -> io::Result<Optio
     Ok(None)
 }
 
+/// Reads with `O_DIRECT`; `None` if the file system cannot.
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+pub(super) fn read_direct(
+    file: &File,
+    offset: u64,
+    buffer: &mut [u8],
+) -> io::Result<Option<usize>> {
+    use std::os::fd::AsRawFd;
+
+    use rustix::fs::{Mode, OFlags, open};
+    use rustix::io::{Errno, pread};
+
+    const ALIGNMENT: usize = 4 << 10;
+
+    // The flag belongs to the open file, which other threads share.
+    let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+    let Ok(direct) = open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty())
+    else {
+        return Ok(None);
+    };
+    let skipped = offset as usize % ALIGNMENT;
+    let len = (skipped + buffer.len()).next_multiple_of(ALIGNMENT);
+    let mut blocks = vec![0; len + ALIGNMENT];
+    let start = blocks.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+    let blocks = &mut blocks[start..start + len];
+    let read = match pread(&direct, &mut *blocks, offset - skipped as u64) {
+        Err(Errno::INVAL | Errno::INTR) => return Ok(None),
+        read => read?.saturating_sub(skipped).min(buffer.len()),
+    };
+    buffer[..read].copy_from_slice(&blocks[skipped..skipped + read]);
+    // Only the end of the file may cut a read short.
+    Ok((read == buffer.len() || offset + read as u64 >= file.metadata()?.len()).then_some(read))
+}
+
+/// Every read goes through the page cache.
+#[cfg(not(all(target_os = "linux", not(feature = "portable"))))]
+pub(super) fn read_direct(_: &File, _: u64, _: &mut [u8]) -> io::Result<Option<usize>> {
+    Ok(None)
+}
+
 /// Allocates disk space for `len` bytes without changing the file's length.
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 pub(super) fn reserve(file: &File, len: u64) -> io::Result<()> {
@@ -80,6 +120,20 @@ mod tests {
     use std::io::Write;
 
     use super::*;
+
+    #[test]
+    fn direct_read_takes_any_range() {
+        let (mut file, bytes) =
+            (tempfile::tempfile().unwrap(), Vec::from_iter((0..9_000).map(|at| at as u8)));
+        file.write_all(&bytes).unwrap();
+        for (offset, len) in [(0, 1), (4_095, 2), (100, 20_000), (9_000, 1)] {
+            let (mut buffer, rest) = (vec![0; len], &bytes[offset..]);
+            // A file system without direct I/O answers `None`.
+            if let Some(read) = read_direct(&file, offset as u64, &mut buffer).unwrap() {
+                assert_eq!(buffer[..read], rest[..len.min(rest.len())]);
+            }
+        }
+    }
 
     #[test]
     fn file_on_a_tmpfs_counts_as_cached() {

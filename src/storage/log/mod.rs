@@ -12,6 +12,7 @@
 //! See `lane` for lanes and the write path, and [`segment`] for the file format.
 
 mod append;
+mod bad_blocks;
 pub mod bounds;
 pub(crate) mod buffer;
 pub(crate) mod compaction_policy;
@@ -498,6 +499,17 @@ impl Log {
         sealed.map(|(&number, segment)| SegmentInfo { number, len: segment.len }).collect()
     }
 
+    /// All segments of a lane, as far as they are written.
+    pub(super) fn written_segments(&self, lane: usize) -> Vec<SegmentInfo> {
+        let lane = &self.core.lanes[lane];
+        let (end, files) = (position::unpack_position(lane.written()), lane.files.read());
+        let segments = files.range(..=end.segment).map(|(&number, segment)| {
+            let len = if number == end.segment { end.offset.into() } else { segment.len };
+            SegmentInfo { number, len }
+        });
+        segments.filter(|segment| segment.len > SEGMENT_HEADER_SIZE as u64).collect()
+    }
+
     /// Whether an fsync of a segment has failed. Whatever it lost was appended again later.
     pub(super) fn has_failed_sync(&self, lane: usize, number: u32) -> bool {
         let files = self.core.lanes[lane].files.read();
@@ -538,6 +550,17 @@ impl Log {
         buffer: &mut [u8],
     ) -> io::Result<usize> {
         self.core.lanes[lane].file(number)?.read_at(offset, buffer)
+    }
+
+    /// The same from the disk, not from the page cache.
+    pub(super) fn read_uncached(
+        &self,
+        lane: usize,
+        number: u32,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> io::Result<usize> {
+        self.core.lanes[lane].file(number)?.read_uncached(offset, buffer)
     }
 
     /// Durably truncates a sealed segment. If a snapshot shares the file, the snapshot's copy is

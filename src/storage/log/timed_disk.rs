@@ -4,7 +4,8 @@
 //! clock that only the observer advances. So a call reads no system clock, and a pause of the whole
 //! process is not blamed on the disk.
 //!
-//! A read that fails is kept, so that the observer can repeat it until it succeeds.
+//! A read that fails, other than for [a bad block](super::bad_blocks), is kept, so that the observer
+//! can repeat it until it succeeds.
 
 use std::io;
 use std::ops::Range;
@@ -16,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use kvorum_membership::disk_stall::DiskSample;
 use kvorum_runtime::if_simulated;
 
+use super::bad_blocks::read_around_bad_blocks;
 use super::disk::{Disk, DiskFile, DiskSpace, FileMode};
 
 /// Further concurrent calls are not recorded. They are younger than those that are.
@@ -189,6 +191,20 @@ impl TimedFile {
         self.0.as_deref().expect("the file is open")
     }
 
+    #[inline]
+    fn read_by(
+        &self,
+        read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> io::Result<usize> {
+        timed(ACCESS, || {
+            read(offset, buffer)
+                .or_else(|why| read_around_bad_blocks(self.file(), read, (offset, buffer), why))
+        })
+        .inspect_err(|_| self.record_failed_read(offset, buffer.len()))
+    }
+
     #[cold]
     fn record_failed_read(&self, offset: u64, len: usize) {
         let Some(file) = self.0.as_ref().map(Arc::downgrade) else { return };
@@ -210,8 +226,11 @@ impl DiskFile for TimedFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        timed(ACCESS, || self.file().read_at(offset, buffer))
-            .inspect_err(|_| self.record_failed_read(offset, buffer.len()))
+        self.read_by(|offset, buffer| self.file().read_at(offset, buffer), offset, buffer)
+    }
+
+    fn read_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        self.read_by(|offset, buffer| self.file().read_uncached(offset, buffer), offset, buffer)
     }
 
     fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {

@@ -9,7 +9,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use kvorum_runtime::if_simulated;
 
@@ -29,18 +29,20 @@ pub(super) fn read(dir: &Path) -> Option<String> {
 /// Whether the state file or a log file was copied into `dir` since it got its stamp.
 pub(super) fn has_copied_files(dir: &Path) -> bool {
     if_simulated!(false);
-    let stamped_at = fs::symlink_metadata(dir.join(STAMP)).and_then(|status| status.created());
-    stamped_at
-        .is_ok_and(|at| [FILE, "log", GROUPS_DIR].iter().any(|it| is_copied(&dir.join(it), at)))
+    let stamp = fs::symlink_metadata(dir.join(STAMP));
+    stamp.is_ok_and(|stamp| {
+        [FILE, "log", GROUPS_DIR].iter().any(|it| is_copied(&dir.join(it), &stamp))
+    })
 }
 
-fn is_copied(path: &Path, since: SystemTime) -> bool {
+fn is_copied(path: &Path, stamp: &fs::Metadata) -> bool {
     let Ok(status) = fs::symlink_metadata(path) else { return false };
     if status.is_dir() {
         let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
-        return entries.any(|entry| is_copied(&entry.path(), since));
+        return entries.any(|entry| is_copied(&entry.path(), stamp));
     }
-    matches!((status.created(), status.modified()), (Ok(born), Ok(modified)) if born > since.max(modified))
+    let times = (status.created(), status.modified(), stamp.created());
+    matches!(times, (Ok(born), Ok(modified), Ok(stamped)) if born > modified.max(stamped))
 }
 
 /// Gives `dir` a new stamp, if its file system allows that. The next sync of `dir` makes it durable.

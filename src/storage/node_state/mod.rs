@@ -22,7 +22,7 @@ pub mod decommission;
 pub(crate) mod dir_lock;
 pub mod directory_record;
 mod file_check;
-mod last_backup;
+mod job_times;
 pub mod log_owner;
 pub mod peer_addresses;
 pub mod peer_incarnations;

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 
 use super::overflow::fetch::{fetch_key, fetch_locked, read_blocking, read_cached};
 use super::overflow::recall::recall;
-use crate::log::Log;
 use crate::log::frame::HEADER_SIZE;
 use crate::log::position::LogPosition;
 use kvorum_base::hash::HashSeed;
@@ -98,20 +97,29 @@ fn mismatch_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the log has another record at that position")
 }
 
-fn read(
-    log: &Log,
-    vnode: VnodeId,
-    cold: &ColdRecord,
-    mode: ReadMode,
-) -> io::Result<Option<Vec<u8>>> {
-    match mode {
-        ReadMode::CachedOnly => log.read_if_cached(vnode, cold.position, cold.size),
-        ReadMode::Blocking => log.read(vnode, cold.position, cold.size).map(Some),
-    }
-}
-
 impl Store {
-    /// Loads a cold key into memory.
+    /// Reads the record of a cold key, and records damage. Blocks on disk I/O.
+    pub(crate) fn read_record(&self, vnode: VnodeId, cold: &ColdRecord) -> io::Result<Vec<u8>> {
+        let log = self.log().ok_or(io::ErrorKind::NotFound)?;
+        let read = log.read(vnode, cold.position, cold.size).and_then(|payload| {
+            let is_own = record::decode_key(&payload) == Ok(&cold.key);
+            if is_own { Ok(payload) } else { Err(mismatch_error()) }
+        });
+        read.inspect_err(|why| {
+            if why.kind() == io::ErrorKind::InvalidData {
+                self.damage.record_key(vnode, &cold.key);
+                self.damage.record_segment(log.lane(vnode), cold.position.segment);
+            }
+        })
+    }
+
+    /// Whether a read of `key` that has failed with `error` may be repeated, after a wait for its
+    /// repair. The caller must hold no vnode's lock.
+    pub(crate) fn wait_for_repair(&self, vnode: VnodeId, key: &[u8], error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::InvalidData && self.damage.wait_for_copy(vnode, key)
+    }
+
+    /// Loads a cold key into memory. If it may block, it also waits for the repair of damage.
     pub fn load(&self, vnode: VnodeId, key: &[u8], now: UnixMs, mode: ReadMode) -> LoadOutcome {
         let mut missed = None;
         loop {
@@ -124,7 +132,11 @@ impl Store {
             }
             let cold = self.read(vnode, now, |keys| keys.cold_record(key));
             let (Some(cold), Some(log)) = (cold, self.log()) else { return LoadOutcome::Done };
-            match read(log, vnode, &cold, mode) {
+            let read = match mode {
+                ReadMode::CachedOnly => log.read_if_cached(vnode, cold.position, cold.size),
+                ReadMode::Blocking => self.read_record(vnode, &cold).map(Some),
+            };
+            match read {
                 Ok(None) => return LoadOutcome::WouldBlock,
                 Ok(Some(payload)) => {
                     match self.write(vnode, now, |keys| keys.install_loaded(&cold, &payload)) {
@@ -133,10 +145,12 @@ impl Store {
                         LoadCheck::Mismatch => return LoadOutcome::Failed(mismatch_error()),
                     }
                 }
-                // Its segment was removed meanwhile: the key has moved, or else the retry fails
-                // too.
+                Err(error) if missed == Some(cold.position) => return LoadOutcome::Failed(error),
+                // The key has moved meanwhile, or else the retry fails too.
                 Err(error)
-                    if error.kind() == io::ErrorKind::NotFound && missed != Some(cold.position) =>
+                    if error.kind() == io::ErrorKind::NotFound
+                        || mode == ReadMode::Blocking
+                            && self.wait_for_repair(vnode, key, &error) =>
                 {
                     missed = Some(cold.position);
                 }
@@ -168,16 +182,16 @@ impl Store {
     /// # Errors
     /// A disk error; `NotFound` if the key is no longer stored; `InvalidData` for corruption.
     pub fn fetch(&self, vnode: VnodeId, cold: &ColdRecord) -> io::Result<Vec<u8>> {
-        let log = self.log().ok_or(io::ErrorKind::NotFound)?;
         let mut cold = cold.clone();
         loop {
-            match read(log, vnode, &cold, ReadMode::Blocking) {
-                Ok(Some(payload)) if record::decode_key(&payload) == Ok(&cold.key) => {
-                    return Ok(payload);
-                }
-                Ok(_) => return Err(mismatch_error()),
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                Err(_) => {}
+            let error = match self.read_record(vnode, &cold) {
+                Ok(payload) => return Ok(payload),
+                Err(error) => error,
+            };
+            if error.kind() != io::ErrorKind::NotFound
+                && !self.wait_for_repair(vnode, &cold.key, &error)
+            {
+                return Err(error);
             }
             let mut hot = bytes::BytesMut::new();
             let again = self.read(vnode, UnixMs(0), |keys| {
@@ -188,7 +202,8 @@ impl Store {
             match again {
                 None if !hot.is_empty() => return Ok(hot.to_vec()),
                 Some(moved) if moved.position != cold.position => cold = moved,
-                _ => return Err(io::ErrorKind::NotFound.into()),
+                Some(_) => return Err(error),
+                None => return Err(io::ErrorKind::NotFound.into()),
             }
         }
     }
@@ -235,8 +250,7 @@ impl VnodeWrite<'_> {
     /// Whether the record of a cold key is readable. Blocks on disk I/O, and leaves the key cold.
     pub(super) fn can_load(&self, key: &[u8]) -> bool {
         let cold = self.read().cold_record(key);
-        let (Some(cold), Some(log)) = (cold, self.store.log()) else { return true };
-        read(log, self.journal.vnode, &cold, ReadMode::Blocking).is_ok()
+        cold.is_none_or(|cold| self.store.read_record(self.journal.vnode, &cold).is_ok())
     }
 
     /// Loads a cold key, blocking on disk I/O while holding the vnode's lock.
@@ -245,11 +259,10 @@ impl VnodeWrite<'_> {
     /// The value cannot be read. The key is still cold.
     pub fn load_locked(&mut self, key: &[u8]) -> io::Result<()> {
         fetch_locked(self.table.read(), (self.seed().hash_key(key), key), &read_blocking)?;
-        let cold = self.read().cold_record(key);
-        let (Some(cold), Some(log)) = (cold, self.store.log()) else { return Ok(()) };
-        let payload = read(log, self.journal.vnode, &cold, ReadMode::Blocking)?;
-        match payload.map(|payload| self.install_loaded(&cold, &payload)) {
-            Some(LoadCheck::Done) => Ok(()),
+        let Some(cold) = self.read().cold_record(key) else { return Ok(()) };
+        let payload = self.store.read_record(self.journal.vnode, &cold)?;
+        match self.install_loaded(&cold, &payload) {
+            LoadCheck::Done => Ok(()),
             _ => Err(mismatch_error()),
         }
     }

@@ -216,7 +216,7 @@ impl VnodeWrite<'_> {
 }
 
 /// The state digest of a record that carries a full state.
-fn digest_of(seed: HashSeed, hash: u64, record: &Record<'_>) -> Option<Digest> {
+pub(super) fn digest_of(seed: HashSeed, hash: u64, record: &Record<'_>) -> Option<Digest> {
     match record {
         Record::Plain(plain) => Some(plain.state_digest(seed, hash)),
         Record::FullState(entry) => Some(entry.state_digest(seed, hash)),

@@ -47,6 +47,7 @@ pub(super) mod block;
 pub mod cold_read;
 mod compressed_pages;
 mod concurrent_rewrite;
+pub mod damage;
 pub mod defrag;
 mod dependent_write;
 pub mod disk_space;
@@ -59,6 +60,7 @@ pub(crate) mod flush_marker;
 pub(super) mod footprint;
 pub mod gc_watermark;
 pub mod held_expiry;
+mod key_copy;
 pub mod key_counts;
 pub(crate) mod large_change;
 pub(crate) mod largest_keys;
@@ -188,6 +190,8 @@ pub struct Store {
     /// The members of the cluster, this node first.
     members: Mutex<Vec<NodeId>>,
     log: Option<Arc<Log>>,
+    /// The known damage of that log.
+    pub damage: damage::DamageLog,
     pub(super) pages: Option<Arc<PageFile>>,
     compressed_pages: Arc<CompressedPages>,
     parts: PartStates,
@@ -550,6 +554,7 @@ impl Store {
             overflow: OverflowTotals::default(),
             eviction: EvictionState::default(),
             unreported_reads: UnreportedReads::default(),
+            damage: Default::default(),
             blocks: CacheAligned::default(),
             table_bytes: AtomicUsize::new(0),
             lazy_free: LazyFreeQueue::default(),

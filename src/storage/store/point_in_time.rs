@@ -23,6 +23,7 @@ use hashbrown::HashTable;
 use super::overflow::fetch::fetch_hashes;
 use super::overflow::hashes_of_tags;
 use crate::log::{Log, PinnedFrame};
+use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
@@ -34,7 +35,7 @@ use super::block::{Block, TAGS, tag_of};
 use super::cold_read::ColdRecord;
 use super::overflow::recall::recall;
 use super::table::TableMut;
-use super::vnode_read::record_of;
+use super::vnode_read::{record_of, state_digest};
 use super::{Store, VnodeState};
 
 /// A step holds a vnode's lock for about so many keys, or bytes of them.
@@ -54,26 +55,50 @@ struct KeyBatch {
     /// Where each record ends.
     ends: Vec<usize>,
     large: Vec<(Vec<u8>, Entry)>,
-    cold: Vec<PinnedFrame>,
-    /// The size of the frames in `cold`.
+    cold: Vec<PinnedKey>,
+    /// The size of the frames in `cold`, and of their keys.
     cold_size: usize,
+    cold_keys_size: usize,
+}
+
+/// The frame of a cold key, and what it takes to find that state again if the frame is damaged.
+#[derive(Debug)]
+struct PinnedKey {
+    frame: PinnedFrame,
+    vnode: VnodeId,
+    cold: ColdRecord,
+    digest: Digest,
+}
+
+impl PinnedKey {
+    fn read(&self, store: &Store, log: &Log) -> io::Result<Vec<u8>> {
+        log.read_pinned(&self.frame).or_else(|error| {
+            let repaired = store.fetch(self.vnode, &self.cold).ok();
+            let is_same =
+                |it: &Vec<u8>| store.digest_of_record(&self.cold.key, it) == Some(self.digest);
+            repaired.filter(is_same).ok_or(error)
+        })
+    }
 }
 
 impl KeyBatch {
-    fn push(&mut self, block: &Block, vnode: VnodeId, log: Option<&Log>) {
+    fn push(&mut self, block: &Block, vnode: VnodeId, (log, seed): (Option<&Log>, HashSeed)) {
         if let Some(entry) = block.large_ref() {
             self.large.push((block.key().to_vec(), entry.clone()));
         } else if record_of(block, &mut self.records) {
             self.ends.push(self.records.len());
         } else {
             let (cold, log) = ColdRecord::of(block).zip(log).expect("a cold key is in the log");
-            self.cold.push(log.pin(vnode, cold.position, cold.size));
+            let frame = log.pin(vnode, cold.position, cold.size);
+            let digest = state_digest(seed, seed.hash_key(&cold.key), block);
             self.cold_size += cold.size;
+            self.cold_keys_size += cold.key.len();
+            self.cold.push(PinnedKey { frame, vnode, cold, digest });
         }
     }
 
     fn size(&self) -> usize {
-        self.records.len() + self.cold.len() * size_of::<PinnedFrame>()
+        self.records.len() + self.cold.len() * size_of::<PinnedKey>() + self.cold_keys_size
     }
 }
 
@@ -86,6 +111,7 @@ struct CopyQueue {
     /// How many segments and old values the reader has taken, and has yet to visit.
     taken: AtomicUsize,
     log: Option<Arc<Log>>,
+    seed: HashSeed,
 }
 
 /// What a [`PointInTime`] keeps the store from freeing.
@@ -133,7 +159,9 @@ impl VnodeScan {
 
     fn copy(&self, block: &Block) {
         let mut batch = self.copies.batch.lock();
-        batch.iter_mut().for_each(|it| it.push(block, self.vnode, self.copies.log.as_deref()));
+        batch.iter_mut().for_each(|it| {
+            it.push(block, self.vnode, (self.copies.log.as_deref(), self.copies.seed))
+        });
         batch.take_if(|batch| batch.size() > self.copies.size_max);
     }
 }
@@ -218,7 +246,8 @@ impl PointInTime {
         };
         let batch = Mutex::new(Some(KeyBatch::default()));
         let (taken, log) = (AtomicUsize::new(0), store.log.clone());
-        let (copies, mut keys) = (Arc::new(CopyQueue { batch, size_max, taken, log }), 0);
+        let (copies, mut keys) =
+            (Arc::new(CopyQueue { batch, size_max, taken, log, seed: store.seed }), 0);
         let now = store.txn(vnodes, now, |txn| {
             for &vnode in vnodes {
                 let state = txn.write_vnode(vnode).expect("it is locked").vnode;
@@ -288,9 +317,9 @@ impl PointInTime {
                     release();
                 }
             }
-            for (frame, log) in batch.cold.into_iter().zip(self.store.log.iter().cycle()) {
-                let bytes = log.read_pinned(&frame)?;
-                drop(frame);
+            for (key, log) in batch.cold.into_iter().zip(self.store.log.iter().cycle()) {
+                let bytes = key.read(&self.store, log)?;
+                drop(key);
                 release();
                 decode(&bytes)?;
             }
@@ -329,7 +358,7 @@ impl PointInTime {
             |tag| tags.contains(&usize::from(tag)),
             |block| {
                 if is_unchanged(block.key()) {
-                    batch.push(block, vnode, store.log.as_deref());
+                    batch.push(block, vnode, (store.log.as_deref(), store.seed));
                 }
             },
         );

@@ -28,7 +28,8 @@ impl Store {
         self.is_single_node.store(is_single_node, Ordering::Relaxed);
     }
 
-    pub(super) fn is_single_node(&self) -> bool {
+    /// Whether it is.
+    pub fn is_single_node(&self) -> bool {
         self.is_single_node.load(Ordering::Relaxed)
     }
 }

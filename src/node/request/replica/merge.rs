@@ -1,6 +1,7 @@
 //! Replica side: merges writes that other nodes coordinated into the local store.
 
 use std::io;
+use std::time::Duration;
 
 use crate::common::ColdKeys;
 use crate::common::batch::Batch;
@@ -10,9 +11,11 @@ use kvorum_base::threshold::Threshold;
 use kvorum_base::time::MonotonicMs;
 use kvorum_causality::watermark::Watermark;
 use kvorum_coordinator::replica_set::Coordination;
+use kvorum_peer::state::DownReason;
 use kvorum_ring::database::flush_marker_scope;
 use kvorum_runtime::error;
-use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::task::{block_in_place, spawn};
+use kvorum_runtime::time::sleep;
 use kvorum_storage::log::prewrite::PrewrittenFrame;
 use kvorum_storage::store::merge::MergeOutcome;
 use kvorum_storage::store::off_lock_write::{self, KeySnapshot};
@@ -36,6 +39,9 @@ const TXN_RECORDS_RESERVED: usize = 16;
 /// locks.
 const DECODED_SIZE_MAX: Threshold = Threshold { product: 16 << 20, tests: 4 << 10 };
 const LARGE_SHARE_DIVISOR: usize = 8;
+
+/// How long a link stays open after one of its writes has met a damaged value.
+const REPAIR_PAUSE: Duration = Duration::from_secs(2);
 
 /// The result of merging a peer's record.
 #[derive(Clone, Copy, Debug, Default)]
@@ -137,7 +143,15 @@ impl ReplicaReceiver {
             waiting.lock().add(position, vnode, bytes, self.waiting_since(peer));
         } else if self.accepts_changes_for(vnode) {
             self.replication.incoming(peer).defer(number);
-            self.replication.close_link(peer);
+            let is_damaged = self.engine.store.damage.key_count() > 0;
+            match self.replication.outbox(peer).filter(|_| is_damaged) {
+                // The answer that repairs the key may be behind this write.
+                Some(link) => drop(spawn(async move {
+                    sleep(REPAIR_PAUSE).await;
+                    link.close(DownReason::Aborted);
+                })),
+                None => self.replication.close_link(peer),
+            }
         }
     }
 
@@ -447,8 +461,16 @@ impl ReplicaReceiver {
         let store = &self.engine.store;
         let homes = || records.iter().map(|one| (one.vnode, one.key));
         let vnodes = sorted_vnodes(homes().map(|(vnode, _)| vnode));
-        if prewritten.is_some() && self.engine.has_memory_limit() {
-            let cold = self.engine.cold_among(homes(), batch.now);
+        // Before any record is merged, and where a damaged value can wait for its repair.
+        if self.engine.has_memory_limit() {
+            let mut cold = self.engine.cold_among(homes(), batch.now);
+            // A plain string replaces another unread.
+            let is_plain = |key: &[u8]| {
+                records
+                    .iter()
+                    .any(|one| one.key == key && matches!(one.record, Some(Record::Plain(_))))
+            };
+            cold.retain(|key| prewritten.is_some() || !is_plain(key));
             if !cold.is_empty() {
                 block_in_place(|| self.engine.load_blocking(batch, &cold))?;
             }

@@ -612,29 +612,67 @@ pub(in crate::compaction) fn compact_under_writes(
 }
 
 #[test]
-fn corruption_stops_one_lane_and_is_reported() {
+fn damaged_segment_is_replaced_from_memory_wherever_the_damage_is() {
+    for seed in 0..40 {
+        let (disk, mut rng) = (SimDisk::default(), fastrand::Rng::with_seed(seed));
+        let mut rig = populated_fixture(&disk, seed);
+        let (before, damaged) = (rig.state(), path_of(rig.sealed()[1]));
+        let bytes = disk.bytes(&damaged).unwrap();
+        let at = rng.usize(..bytes.len());
+        match seed % 2 {
+            0 => disk.flip(&damaged, 8 * at as u64),
+            _ => disk.set_bytes(&damaged, &bytes[..at]),
+        }
+        let status = rig.compact();
+        assert!(!status.last_failed && status.stuck.is_empty(), "seed {seed}: {status:?}");
+        assert_eq!((disk.bytes(&damaged), rig.state()), (None, before.clone()));
+        drop(rig);
+        disk.process_kill();
+        let after = StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state();
+        assert!(after.keys().eq(before.keys()), "seed {seed}");
+        for (after, before) in after.values().zip(before.values()) {
+            assert!(
+                kvorum_value::record::decode(after) == kvorum_value::record::decode(before),
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn unreadable_value_stops_one_lane_until_it_is_restored() {
     let disk = SimDisk::default();
     let mut rig = populated_fixture(&disk, 4);
-    let before = rig.state();
-    let sealed = rig.sealed();
-    let (lane, number) = sealed[1];
-    assert_eq!(lane, 0);
-    // Corrupt the last frame's payload: the frames before it are moved and must not be lost.
-    let len = disk.bytes(&path_of(sealed[1])).unwrap().len() as u64;
-    disk.flip(&path_of(sealed[1]), len * 8 - 1);
-    let status = rig.compact();
-    assert!(status.last_failed && !status.requested);
-    assert_eq!(status.stuck.len(), 1);
-    assert_eq!((status.stuck[0].lane, status.stuck[0].number), (lane, number));
-    assert_eq!(status.last_error, Some(status.stuck[0].to_string()));
-    let left = rig.sealed();
-    assert!(left.contains(&sealed[1]), "it stays");
-    assert!(!left.contains(&sealed[0]), "what is older could go");
-    let others = sealed.iter().filter(|segment| segment.0 == 1);
-    assert!(others.into_iter().all(|segment| !left.contains(segment)), "the other lane goes on");
-    assert_eq!(rig.state(), before);
-    assert!(rig.compact().last_failed, "and is not tried again");
-    assert_eq!(rig.shared.status().stuck.len(), 1);
+    rig.put("lost", "a value that only the log has, and that is long enough to be spilled");
+    rig.log.roll().unwrap();
+    let (before, vnode) = (rig.state(), vnode_of(b"lost"));
+    rig.store.set_budget(1 << 30);
+    rig.put("lost", "a value that only the log has, and that is long enough to be spilled");
+    let record = rig.state()[&b"lost"[..]].clone();
+    rig.log.roll().unwrap();
+    rig.store.set_budget(1);
+    (0..1_000).for_each(|_| rig.store.spill_if_needed(NOW));
+    rig.log.roll().unwrap();
+    for path in disk.paths() {
+        let bytes = disk.bytes(&path).unwrap();
+        let places = bytes.windows(8).enumerate().filter(|(_, it)| it == b"only the");
+        places.for_each(|(at, _)| disk.flip(&path, 8 * at as u64));
+    }
+    assert!(rig.shared.request());
+    while rig.compactor.step() != CompactionStep::Waiting {}
+    let status = rig.shared.status();
+    assert!(status.last_failed && status.blocked_reason().is_some(), "{status:?}");
+    assert_eq!(rig.store.damage.keys(), [(vnode, b"lost".to_vec())]);
+    assert!(!rig.store.restore_copy(vnode, b"lost", &before[&b"lost"[..]]), "an older state");
+    assert!(rig.store.restore_copy(vnode, b"lost", &record));
+    rig.run();
+    assert!(rig.shared.status().stuck.is_empty() && !rig.store.damage.has_segments());
+    drop(rig);
+    disk.process_kill();
+    assert_eq!(
+        StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state()[&b"lost"[..]],
+        record
+    );
 }
 
 #[test]

@@ -70,28 +70,6 @@ fn rewrite_preserves_store_state() {
     }
 }
 
-/// A scan stops at a corrupt frame, but memory still has the data.
-#[test]
-fn stuck_lane_is_rewritten() {
-    let disk = SimDisk::default();
-    let mut rig = mostly_dead(&disk, 1, 1_000);
-    let before = rig.state();
-    let damaged = path_of(rig.sealed()[0]);
-    let len = disk.bytes(&damaged).unwrap().len() as u64;
-    disk.flip(&damaged, len * 8 - 1);
-    assert!(rig.shared.request());
-    rig.run();
-    assert_eq!(rig.shared.status().stuck.len(), 1);
-    rig.compactor.compact_small_lanes();
-    rig.run();
-    assert_eq!((rig.shared.status().stuck, disk.bytes(&damaged)), (Vec::new(), None));
-    assert_eq!(rig.state(), before);
-    drop(rig);
-    disk.process_kill();
-    let after = StoreFixture::open(Arc::new(disk), log_dir()).unwrap().state();
-    assert!(after.keys().eq(before.keys()));
-}
-
 #[test]
 fn power_cut_during_rewrite_loses_nothing() {
     let disk = SimDisk::default();

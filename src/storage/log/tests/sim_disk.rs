@@ -15,7 +15,7 @@
 //! While the power is off every call fails, and handles from before a power cut or a kill fail
 //! permanently. `fork` copies the whole state, so that many outcomes can be tried from one point.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::ops::Range;
@@ -70,6 +70,8 @@ struct Inode {
     /// Unsynced changes, each with the tick at which it was made.
     changes: Vec<(u64, PendingWrite)>,
     reserved: u64,
+    /// The sectors that cannot be read until they are written again.
+    lost_sectors: BTreeSet<u64>,
 }
 
 impl Inode {
@@ -203,6 +205,13 @@ impl SimDisk {
         }
     }
 
+    /// Makes the sector of a file at this offset unreadable.
+    pub fn lose_sector(&self, path: &Path, offset: u64) {
+        let mut state = self.0.lock();
+        let number = state.file(path).expect("a file with this name");
+        state.inodes[number].lost_sectors.insert(offset / SECTOR as u64);
+    }
+
     /// The names of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
         let state = self.0.lock();
@@ -298,6 +307,10 @@ impl SimDisk {
     }
 }
 
+fn sectors_of(offset: u64, len: usize) -> Range<u64> {
+    offset / SECTOR as u64..(offset + len as u64).div_ceil(SECTOR as u64)
+}
+
 fn power_is_off() -> io::Error {
     io::Error::other("the power is off")
 }
@@ -363,7 +376,7 @@ impl DiskState {
             DirEntry::File(number) => Some(*number),
             DirEntry::Dir => None,
         });
-        let named: std::collections::BTreeSet<usize> = named.collect();
+        let named: BTreeSet<usize> = named.collect();
         named.into_iter().map(|number| self.inodes[number].allocated()).sum()
     }
 
@@ -461,6 +474,15 @@ impl DiskState {
         let tick = self.next_tick();
         let inode = &mut self.inodes[number];
         apply(&mut inode.live, &change);
+        match &change {
+            PendingWrite::SetLen(len) => {
+                inode.lost_sectors.retain(|it| it * (SECTOR as u64) < *len)
+            }
+            PendingWrite::Write { offset, bytes } => {
+                let written = sectors_of(*offset, bytes.len());
+                inode.lost_sectors.retain(|it| !written.contains(it));
+            }
+        }
         inode.changes.push((tick, change));
     }
 
@@ -664,10 +686,11 @@ impl DiskFile for SimFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         self.disk.hold(READS);
         let state = self.lock_to_read()?;
-        if state.read_fails {
+        let Inode { live: bytes, lost_sectors, .. } = &state.inodes[self.number];
+        if state.read_fails || lost_sectors.range(sectors_of(offset, buffer.len())).next().is_some()
+        {
             return Err(io::Error::from_raw_os_error(INPUT_OUTPUT));
         }
-        let bytes = &state.inodes[self.number].live;
         let rest = bytes.get(offset as usize..).unwrap_or_default();
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);

@@ -1,0 +1,242 @@
+//! Flipped bits and lost sectors cost no value, and are gone after their repair.
+
+use std::time::Duration;
+
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::Damage;
+use crate::support::poll::until;
+
+use super::memory_limits::info_field;
+use super::{EVENTUAL, QUORUM, WITHIN, await_equal, random_text, run, settle, start, try_run};
+
+const KEYS: usize = 400;
+const COLD: &str = "--maxmemory 200kb --segment-size 1mb";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Level {
+    Eventual,
+    Quorum,
+    Linear,
+}
+
+const LEVELS: [Level; 3] = [Level::Eventual, Level::Quorum, Level::Linear];
+
+/// A cluster with strings at even numbers and hashes at odd ones, and their values.
+struct Data {
+    cluster: Cluster,
+    level: Level,
+    values: Vec<String>,
+}
+
+impl Data {
+    fn new(nodes: usize, level: Level, args: &str) -> Data {
+        let cluster = match level {
+            Level::Eventual if nodes == 1 => start(1, (1, 1, 1), args),
+            Level::Eventual => start(nodes, EVENTUAL, args),
+            Level::Quorum => start(nodes, QUORUM, args),
+            Level::Linear => {
+                let args = format!("--level linear --vnodes 8 {args}");
+                Cluster::with(Options::new(nodes, 3, 2, 2).together().args(&args))
+            }
+        };
+        let values = Vec::from_iter((0..KEYS).map(|_| random_text(4_000)));
+        for (nth, value) in values.iter().enumerate() {
+            let write = [format!("SET key:{nth}"), format!("HSET key:{nth} field")];
+            run(&cluster, 1, &format!("{} {value}", write[nth % 2]));
+        }
+        settle();
+        Data { cluster, level, values }
+    }
+
+    fn read(nth: usize) -> String {
+        [format!("GET key:{nth}"), format!("HGET key:{nth} field")][nth % 2].clone()
+    }
+
+    fn damage_value(&self, node: usize, nth: usize, damage: Damage) {
+        self.cluster.damage_bytes(node, &self.values[nth].as_bytes()[..32], damage);
+    }
+
+    fn coordinator(&self) -> usize {
+        let leads =
+            |&node: &usize| run(&self.cluster, node, "INFO linear").text().contains("role=leader");
+        if self.level == Level::Linear { (1..=3).find(leads).expect("a leader") } else { 1 }
+    }
+
+    fn assert_readable(&self) {
+        for (nth, value) in self.values.iter().enumerate() {
+            let reply = run(&self.cluster, nth % 3 + 1, &Data::read(nth));
+            assert!(reply == Value::bulk(value), "key:{nth}: {reply:?}");
+        }
+    }
+
+    fn scrub(&self) -> String {
+        self.cluster.await_settled();
+        let (status, output) = self.cluster.tool(1, &["repair", "--scrub"]);
+        assert!(status.success() && output.contains("nodes scrubbed: 3"), "{output}");
+        output
+    }
+
+    /// All values are intact on every node, and no file is damaged any more.
+    fn assert_repaired(&mut self) {
+        self.assert_readable();
+        self.scrub();
+        settle();
+        let output = self.scrub();
+        assert!(output.contains("damaged files: 0"), "{output}");
+        if self.level != Level::Linear {
+            await_equal(&self.cluster);
+        }
+        for node in 1..=3 {
+            let stored = self.values.iter().map(|it| self.cluster.has_stored(node, it.as_bytes()));
+            until("all values are stored", WITHIN, || match stored.clone().position(|it| !it) {
+                None => Ok(()),
+                Some(nth) => Err(format!("n{node} lacks key:{nth}")),
+            });
+        }
+        self.cluster.rolling_restart();
+        self.assert_readable();
+    }
+}
+
+fn any_damage() -> Damage {
+    [Damage::FlippedBit, Damage::LostSector][fastrand::usize(..2)]
+}
+
+#[test]
+fn client_that_meets_a_damaged_value_gets_it_from_a_replica() {
+    simulate(|| {
+        for level in LEVELS {
+            let mut data = Data::new(3, level, COLD);
+            let node = data.coordinator();
+            for nth in [0, 11] {
+                data.damage_value(node, nth, any_damage());
+                let reply = try_run(&data.cluster, node % 3 + 1, &Data::read(nth));
+                assert!(reply == Value::bulk(&data.values[nth]), "{level:?}: {reply:?}");
+            }
+            data.damage_value(node, 20, any_damage());
+            let script = "EVAL return#redis.call('get',KEYS[1]) 1 key:20";
+            assert_eq!(try_run(&data.cluster, node, script), Value::Integer(4_000), "{level:?}");
+            let problems = run(&data.cluster, 1, "KV.DIAGNOSE").text();
+            assert!(problems.contains(&format!("Files of n{node} were")), "{problems}");
+            assert!(info_field(&data.cluster, node, "keys_restored") >= 3);
+            data.assert_repaired();
+        }
+    });
+}
+
+/// The other replicas have moved on, so none may have the state that was lost.
+#[test]
+fn write_that_meets_a_damaged_value_on_a_replica_reaches_it() {
+    simulate(|| {
+        for level in LEVELS {
+            let mut data = Data::new(3, level, COLD);
+            let (coordinator, is_compacted) = (data.coordinator(), fastrand::bool());
+            let node = coordinator % 3 + 1;
+            data.damage_value(node, 1, any_damage());
+            if is_compacted {
+                data.cluster.stall(&[coordinator], &[node]);
+            }
+            assert_eq!(run(&data.cluster, coordinator, "HSET key:1 more 1"), Value::Integer(1));
+            for other in (1..=3).filter(|&it| is_compacted && it != node) {
+                run(&data.cluster, other, "BGREWRITEAOF");
+            }
+            thread::sleep(Duration::from_millis(500));
+            data.cluster.heal();
+            settle();
+            data.assert_repaired();
+            data.cluster.kill(coordinator);
+            assert_eq!(run(&data.cluster, node, "HLEN key:1"), Value::Integer(2));
+        }
+    });
+}
+
+#[test]
+fn damage_anywhere_in_the_log_of_one_node_is_repaired() {
+    simulate(|| {
+        for level in LEVELS {
+            let mut data = Data::new(3, level, [COLD, "--segment-size 1mb"][fastrand::usize(..2)]);
+            let (node, is_stopped) = (fastrand::usize(1..=3), fastrand::bool());
+            if is_stopped {
+                assert!(data.cluster.terminate(node).success());
+            }
+            (0..3).for_each(|_| data.cluster.damage_log(node, any_damage()));
+            if is_stopped {
+                data.cluster.restart(node);
+            }
+            data.assert_repaired();
+        }
+    });
+}
+
+#[test]
+fn damage_at_different_places_on_all_nodes_loses_nothing() {
+    simulate(|| {
+        for level in LEVELS {
+            let mut data = Data::new(3, level, COLD);
+            for nth in 0..12 {
+                data.damage_value(nth % 3 + 1, 5 * nth, any_damage());
+            }
+            let output = data.scrub();
+            assert!(!output.contains("keys restored: 0"), "{output}");
+            data.assert_repaired();
+        }
+    });
+}
+
+#[test]
+fn leader_sends_no_damaged_copy() {
+    simulate(|| {
+        for args in [COLD, "--segment-size 1mb"] {
+            let mut data = Data::new(3, Level::Linear, args);
+            let leader = data.coordinator();
+            let wiped = leader % 3 + 1;
+            data.damage_value(leader, 0, any_damage());
+            data.cluster.kill_and_wipe(wiped);
+            data.cluster.restart(wiped);
+            until("the copy is complete", WITHIN, || {
+                let has_copy = data.cluster.has_stored(wiped, data.values[0].as_bytes());
+                has_copy.then_some(()).ok_or_else(String::new)
+            });
+            assert!(!data.cluster.log_text(wiped).contains("corrupt"));
+            data.assert_repaired();
+        }
+    });
+}
+
+#[test]
+fn value_stays_unreadable_until_an_intact_replica_returns() {
+    simulate(|| {
+        let mut data = Data::new(3, Level::Eventual, COLD);
+        assert!(data.cluster.terminate(3).success());
+        [1, 2].into_iter().for_each(|node| data.damage_value(node, 0, Damage::FlippedBit));
+        settle();
+        assert_eq!(try_run(&data.cluster, 1, "GET key:0").error_code(), Some("TRYAGAIN"));
+        settle();
+        assert_eq!(run(&data.cluster, 1, "GET key:2"), Value::bulk(&data.values[2]));
+        data.cluster.restart(3);
+        data.assert_repaired();
+    });
+}
+
+#[test]
+fn single_node_names_its_unreadable_keys_and_serves_the_others() {
+    simulate(|| {
+        let mut data = Data::new(1, Level::Eventual, COLD);
+        [0, 1, KEYS - 1].into_iter().for_each(|nth| data.damage_value(1, nth, Damage::FlippedBit));
+        let (status, output) = data.cluster.tool(1, &["repair", "--scrub"]);
+        assert!(!status.success() && output.contains("unreadable keys: 2"), "{output}");
+        let problems = run(&data.cluster, 1, "KV.DIAGNOSE").text();
+        assert!(problems.contains("key:0") && problems.contains("key:1"), "{problems}");
+        assert_eq!(try_run(&data.cluster, 1, "GET key:0").error_code(), Some("ERR"));
+        assert_eq!(run(&data.cluster, 1, "DEL key:0 key:1"), Value::Integer(2));
+        settle();
+        data.cluster.kill(1);
+        data.cluster.restart(1);
+        for (nth, value) in data.values.iter().enumerate().skip(2) {
+            assert!(run(&data.cluster, 1, &Data::read(nth)) == Value::bulk(value), "key:{nth}");
+        }
+    });
+}

@@ -1,0 +1,37 @@
+//! The files `last-backup` and `last-scrub` in the data directory. Each has a time in Unix
+//! milliseconds. No data depends on them, so one that cannot be read counts as none: 0.
+
+use std::io;
+
+use kvorum_base::time::UnixMs;
+
+use super::{NodeState, read_list, replace};
+
+const LAST_BACKUP: &str = "last-backup";
+const LAST_SCRUB: &str = "last-scrub";
+
+impl NodeState {
+    fn read_time(&self, file: &str) -> UnixMs {
+        UnixMs(read_list(&self.dir, file, "times", |text| text.trim().parse().ok()).unwrap_or(0))
+    }
+
+    /// When the last good backup began.
+    pub fn last_backup(&self) -> UnixMs {
+        self.read_time(LAST_BACKUP)
+    }
+
+    /// Stores that time.
+    pub fn persist_last_backup(&self, time: UnixMs) -> io::Result<()> {
+        replace(&self.dir, LAST_BACKUP, format!("{}\n", time.0))
+    }
+
+    /// When the last scrub ended.
+    pub fn last_scrub(&self) -> UnixMs {
+        self.read_time(LAST_SCRUB)
+    }
+
+    /// Stores that time.
+    pub fn persist_last_scrub(&self, time: UnixMs) -> io::Result<()> {
+        replace(&self.dir, LAST_SCRUB, format!("{}\n", time.0))
+    }
+}
