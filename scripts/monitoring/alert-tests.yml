@@ -218,14 +218,14 @@ tests:
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
   - name: KvorumScrubOverdue
-    interval: 5m
+    interval: 1m
     input_series:
-      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="bad"}', values: 1x4400}
-      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="good"}', values: 1+300x4400}
-      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="new"}', values: 0x4400}
+      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="bad"}', values: -1400000x180}
+      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="good"}', values: -600000x180}
+      - {series: 'kvorum_last_scrub_timestamp_seconds{instance="new"}', values: 0x180}
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="KvorumScrubOverdue",alertstate="firing"})
-        eval_time: 363h
+        eval_time: 150m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
   - name: KvorumForeignDirectory

@@ -199,7 +199,7 @@ groups:
             replicas, or see docs/recovery.md.
 
       - alert: KvorumScrubOverdue
-        expr: time() - (kvorum_last_scrub_timestamp_seconds > 0) > 15 * 86400
+        expr: time() - (kvorum_last_scrub_timestamp_seconds != 0) > 15 * 86400
         for: 2h
         labels: {severity: warning}
         annotations:

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use crate::load::key_file::{KeyFile, key_file_name};
 use crate::log::disk::if_exists;
@@ -94,8 +94,9 @@ pub fn verify_segment(store: &Store, log: &Arc<Log>, segment: SegmentInfo) -> io
 /// One pass over what a log has at its start. It reads past the page cache, which would hide damage
 /// on the disk, and which the clients' values need.
 pub struct LogScrub {
-    store: Arc<Store>,
-    log: Arc<Log>,
+    /// Weak, since a group may be loaded again meanwhile.
+    store: Weak<Store>,
+    log: Weak<Log>,
     /// The segments that are left, with their lanes.
     segments: VecDeque<(usize, SegmentInfo)>,
     check: Option<SegmentCheck>,
@@ -106,7 +107,7 @@ impl LogScrub {
     pub fn new(store: &Arc<Store>, log: &Arc<Log>) -> LogScrub {
         let of_lane = |lane| log.written_segments(lane).into_iter().map(move |it| (lane, it));
         let segments = (0..log.lanes()).flat_map(of_lane).collect();
-        LogScrub { store: store.clone(), log: log.clone(), segments, check: None }
+        LogScrub { store: Arc::downgrade(store), log: Arc::downgrade(log), segments, check: None }
     }
 
     /// The bytes that are left to verify.
@@ -125,27 +126,30 @@ impl LogScrub {
     }
 
     fn advance(&mut self) -> io::Result<Option<u64>> {
-        let mut check = match (self.check.take(), self.segments.front().copied()) {
-            (Some(check), _) => check,
-            (None, Some((lane, segment))) => {
-                self.segments.pop_front();
-                let (log, number) = (self.log.clone(), segment.number);
-                let read = move |offset, buffer: &mut [u8]| {
-                    log.read_uncached(lane, number, offset, buffer)
-                };
-                SegmentCheck::new(&self.log, lane, segment, Box::new(read))?
-            }
-            (None, None) => return Ok(None),
+        let Some((store, log)) = self.store.upgrade().zip(self.log.upgrade()) else {
+            return Ok(None);
         };
-        let (lane, number, damage) = (check.lane, check.segment.number, &self.store.damage);
+        let mut check = match self.check.take() {
+            Some(check) => check,
+            None => {
+                let Some((lane, segment)) = self.segments.pop_front() else { return Ok(None) };
+                let reader = self.log.clone();
+                let read = move |offset, buffer: &mut [u8]| {
+                    let log = reader.upgrade().ok_or(io::ErrorKind::NotFound)?;
+                    log.read_uncached(lane, segment.number, offset, buffer)
+                };
+                SegmentCheck::new(&log, lane, segment, Box::new(read))?
+            }
+        };
+        let (lane, number, damage) = (check.lane, check.segment.number, &store.damage);
         let (before, verdict) = (check.scan.position(), check.advance()?);
         let read = check.scan.position() - before;
         match verdict {
             None => self.check = Some(check),
             // What a failed fsync has lost was logged again.
-            Some(false) if self.log.has_failed_sync(lane, number) => {}
+            Some(false) if log.has_failed_sync(lane, number) => {}
             Some(false) => damage.record_segment(lane, number),
-            Some(true) if check.has_damaged_key_file(&self.log) => {
+            Some(true) if check.has_damaged_key_file(&log) => {
                 damage.record_key_file(lane, number, &key_file_name(number))
             }
             Some(true) => {}

@@ -111,16 +111,16 @@ impl RepairService {
         }
         drop(searches);
         let digest = store.recheck_unreadable(*vnode, key)?;
-        self.begin_search(LostState { vnode: *vnode, key: key.clone(), digest }, is_group);
+        self.begin_search(LostState { vnode: *vnode, key: key.clone(), digest });
         None
     }
 
-    fn begin_search(&self, state: LostState, is_group: bool) {
+    fn begin_search(&self, state: LostState) {
         let (routes, body) = (&self.cluster.routes, &state.encode(None));
+        let home =
+            self.executor.groups.of_vnode(state.vnode).map_or(state.vnode, |it| it.spec.home());
         let is_replica = |peer: &MemberIndex| {
-            is_group
-                || state.vnode.0 < routes.vnodes()
-                    && routes.all_replicas(state.vnode).contains(peer)
+            home.0 < routes.vnodes() && routes.all_replicas(home).contains(peer)
         };
         // Locked first, so that no answer comes before its search.
         let (mut searches, mut answers) = (self.damage.searches.lock(), CopySearch::default());

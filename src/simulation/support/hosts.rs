@@ -263,7 +263,7 @@ impl Cluster {
             |path: &PathBuf| path.extension().is_some_and(|it| it == "seg" || it == "hint");
         let files = disk.paths().into_iter().filter(is_of_log);
         let files = files.filter_map(|path| Some((disk.bytes(&path)?.len(), path)));
-        // A file of two blocks that both fail looks like a failed disk.
+        // A short file whose blocks all fail looks like a failed disk.
         let (len, path) =
             fastrand::choice(Vec::from_iter(files.filter(|it| it.0 > 16 << 10))).expect("a log");
         let near = fastrand::usize(..100);

@@ -13,7 +13,7 @@ const BLOCK_SIZE: u64 = 4 << 10;
 /// Repeats a `read` of `file` that has failed with `error`, block by block.
 ///
 /// # Errors
-/// Neither end of the file can be read from the disk.
+/// No sampled place of the file can be read from the disk.
 #[cold]
 pub(super) fn read_around_bad_blocks(
     file: &dyn DiskFile,
@@ -22,8 +22,8 @@ pub(super) fn read_around_bad_blocks(
     error: io::Error,
 ) -> io::Result<usize> {
     let len = file.len()?;
-    let ends = [0, len.saturating_sub(1)];
-    let is_alive = || ends.iter().any(|&at| file.read_uncached(at, &mut [0]).is_ok());
+    let samples = [0, 4, 2, 1, 3].map(|quarters| len.saturating_sub(1) * quarters / 4);
+    let is_alive = || samples.iter().any(|&at| file.read_uncached(at, &mut [0]).is_ok());
     let (mut at, end) = (offset, len.min(offset + buffer.len() as u64));
     while at < end {
         let next = end.min((at / BLOCK_SIZE + 1) * BLOCK_SIZE);

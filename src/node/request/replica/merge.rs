@@ -463,14 +463,12 @@ impl ReplicaReceiver {
         let vnodes = sorted_vnodes(homes().map(|(vnode, _)| vnode));
         // Before any record is merged, and where a damaged value can wait for its repair.
         if self.engine.has_memory_limit() {
-            let mut cold = self.engine.cold_among(homes(), batch.now);
             // A plain string replaces another unread.
-            let is_plain = |key: &[u8]| {
-                records
-                    .iter()
-                    .any(|one| one.key == key && matches!(one.record, Some(Record::Plain(_))))
+            let needs_value = |one: &&IncomingRecord<'_>| {
+                prewritten.is_some() || one.record.is_some_and(|it| !matches!(it, Record::Plain(_)))
             };
-            cold.retain(|key| prewritten.is_some() || !is_plain(key));
+            let needed = records.iter().filter(needs_value).map(|one| (one.vnode, one.key));
+            let cold = self.engine.cold_among(needed, batch.now);
             if !cold.is_empty() {
                 block_in_place(|| self.engine.load_blocking(batch, &cold))?;
             }
