@@ -238,7 +238,7 @@ impl GcService {
                 let is_any = self.purge_below_watermark(&mut batch, vnode).await;
                 // A purge that is not committed is repeated after a restart.
                 let _ = self.executor.commit_batch(&mut batch).await;
-                if is_any {
+                if is_any && !self.is_far_over_memory_limit() {
                     sleep_until(next_at).await;
                 }
                 // Checks that purge nothing take time too, and a late pass does not sleep.
@@ -248,6 +248,12 @@ impl GcService {
                 }
             }
         }
+    }
+
+    /// A cache's tombstones come on top of `maxmemory`, so those of a burst cannot wait their turn.
+    fn is_far_over_memory_limit(&self) -> bool {
+        let limit = self.engine.data_limits().memory;
+        limit > 0 && self.engine.store.used() as u64 > limit.saturating_add(limit / 2)
     }
 
     /// Whether any vnode has tombstones or author watermarks that a common watermark would replace.
