@@ -238,7 +238,9 @@ impl GcService {
                 let is_any = self.purge_below_watermark(&mut batch, vnode).await;
                 // A purge that is not committed is repeated after a restart.
                 let _ = self.executor.commit_batch(&mut batch).await;
-                if is_any && !self.is_far_over_memory_limit() {
+                if self.is_far_over_memory_limit() {
+                    next_at = Instant::now();
+                } else if is_any {
                     sleep_until(next_at).await;
                 }
                 // Checks that purge nothing take time too, and a late pass does not sleep.
