@@ -31,7 +31,7 @@ use kvorum_runtime::time::Instant;
 use kvorum_runtime::warn;
 
 use super::flow_control::ExpectedReply;
-use super::key_order::OrderedRequest;
+use super::key_order::{OrderedRequest, SentAs};
 use super::look_ahead::ScannedRequest;
 use super::subscriptions::has_push_reply;
 use super::{BlockingWait, ReplyMode, Session};
@@ -460,11 +460,11 @@ impl Session {
         }
         // A later read runs on this replica under READONLY, or if it also names a `quorum` key.
         let is_fifo = is_linear || !asks_replicas && !readonly && !cluster.strictest().is_strict();
-        let is_unordered =
-            ordered != QuorumOverride::default() || !is_fifo && may_run_whole(server, spec, args);
+        let sent_as = SentAs::alone(
+            ordered != QuorumOverride::default() || !is_fifo && may_run_whole(server, spec, args),
+        );
         let executor_of = executor_lookup(server);
-        let ordered =
-            OrderedRequest { spec, args, slot, is_unordered, routes_version, executor_of };
+        let ordered = OrderedRequest { spec, args, slot, sent_as, routes_version, executor_of };
         self.order.record(&ordered, self.pending, is_fifo);
     }
 
@@ -497,9 +497,11 @@ impl Session {
         if matches!(spec.run, ExecKind::Session(SessionCommand::Kv(Kv::Quorum)))
             && let Some((spec, args)) = kv::wrapped_command(args)
         {
-            return self.must_follow(server, spec, args, true);
+            return self.must_follow(server, spec, args, SentAs::Unordered);
         }
-        self.must_follow(server, spec, args, self.quorum_override != QuorumOverride::default())
+        let is_unordered =
+            self.quorum_override != QuorumOverride::default() || may_run_whole(server, spec, args);
+        self.must_follow(server, spec, args, SentAs::alone(is_unordered))
     }
 
     /// Whether a request may run in several steps, which could overtake earlier requests.
@@ -529,25 +531,18 @@ impl Session {
         spans
     }
 
-    /// The same for one command. `is_unordered` means that no coordinator orders it with other
-    /// requests for its key.
+    /// The same for one command.
     pub(crate) fn must_follow(
         &self,
         server: &Server,
         spec: &'static Spec,
         args: &[&[u8]],
-        is_unordered: bool,
+        sent_as: SentAs,
     ) -> bool {
         let (routes_version, executor_of) =
             (server.node.cluster.version(), executor_lookup(server));
-        let ordered = OrderedRequest {
-            spec,
-            args,
-            slot: None,
-            is_unordered: is_unordered || may_run_whole(server, spec, args),
-            routes_version,
-            executor_of,
-        };
+        let ordered =
+            OrderedRequest { spec, args, slot: None, sent_as, routes_version, executor_of };
         self.order.conflicts(&ordered)
     }
 }

@@ -126,14 +126,31 @@ pub(crate) struct KeyOrder {
     routes_version: u64,
 }
 
+/// How a command is sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SentAs {
+    Plain,
+    /// No node orders it by key, as when it overrides R or W.
+    Unordered,
+    /// In a transaction. That counts as a write, even if it only reads: after a failover it keeps
+    /// its logged reply, while an earlier read would run again.
+    Queued,
+}
+
+impl SentAs {
+    /// For a command outside a transaction.
+    pub(crate) fn alone(is_unordered: bool) -> SentAs {
+        if is_unordered { SentAs::Unordered } else { SentAs::Plain }
+    }
+}
+
 /// A request, with a lookup of the node that currently executes reads or writes of a key.
 pub(crate) struct OrderedRequest<'r, F> {
     pub(crate) spec: &'static Spec,
     pub(crate) args: &'r [&'r [u8]],
     /// The slot of the first argument, if it is known.
     pub(crate) slot: Option<Slot>,
-    /// Whether no node orders it by key, as when it overrides R or W.
-    pub(crate) is_unordered: bool,
+    pub(crate) sent_as: SentAs,
     pub(crate) routes_version: u64,
     pub(crate) executor_of: F,
 }
@@ -162,7 +179,7 @@ impl<F: Fn(&[u8], Slot, bool) -> Option<NodeId>> OrderedRequest<'_, F> {
             ExecKind::Slot(_) => count == 1,
             _ => false,
         };
-        in_parts && !self.is_unordered && !self.spec.flags.has(Flag::Blocking)
+        in_parts && self.sent_as == SentAs::Plain && !self.spec.flags.has(Flag::Blocking)
     }
 
     fn kind(&self, at: usize, is_ordered: bool) -> OrderedBy {
@@ -260,7 +277,8 @@ impl KeyOrder {
         ordered: &OrderedRequest<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
     ) -> bool {
         // A read that queries other replicas, or is retried, reads its key again later.
-        let may_be_seen = ordered.spec.flags.has(Flag::Write) && !self.reads.is_empty();
+        let is_write = ordered.spec.flags.has(Flag::Write) || ordered.sent_as == SentAs::Queued;
+        let may_be_seen = is_write && !self.reads.is_empty();
         if self.keys.is_empty() && !may_be_seen {
             return false;
         }
@@ -291,7 +309,7 @@ mod tests {
             spec: resolve(args).unwrap(),
             args,
             slot: None,
-            is_unordered: false,
+            sent_as: SentAs::Plain,
             routes_version: 0,
             executor_of,
         }
@@ -342,7 +360,7 @@ mod tests {
         let mut order = KeyOrder::default();
         order.record(&request(&args), 0, false);
         assert!(!order.conflicts(&request(&args)));
-        assert!(order.conflicts(&OrderedRequest { is_unordered: true, ..request(&args) }));
+        assert!(order.conflicts(&OrderedRequest { sent_as: SentAs::Unordered, ..request(&args) }));
         let moved: Runner = |_, _, _| Some(NodeId(2));
         assert!(order.conflicts(&OrderedRequest { executor_of: moved, ..request(&args) }));
         let no_executor: Runner = |_, _, _| None;

@@ -17,6 +17,7 @@ use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 
 use super::Session;
+use super::key_order::SentAs;
 use super::look_ahead::ScannedRequest;
 use super::pipeline::Arguments;
 use super::subscriptions::is_publish;
@@ -271,7 +272,7 @@ impl Session {
     pub(crate) fn exec_must_wait(&self, server: &Server, spec: &Spec) -> bool {
         let must_follow = |queued: QueuedCommand<'_>| {
             let args = queued.args();
-            !is_publish(&args) && self.must_follow(server, queued.spec, &args, true)
+            !is_publish(&args) && self.must_follow(server, queued.spec, &args, SentAs::Queued)
         };
         let mut queued = self.multi.commands();
         matches!(spec.run, ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)))

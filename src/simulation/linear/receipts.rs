@@ -219,6 +219,23 @@ fn long_reply_of_a_write_without_changes_is_recovered() {
     });
 }
 
+/// The transaction's reply is logged with the next write, and the read before it has none.
+#[test]
+fn read_that_runs_again_is_not_newer_than_the_transaction_behind_it() {
+    simulate(|| {
+        let (mut cluster, leader) = start(options(3, ""));
+        let [origin, other] = others(leader);
+        let mut client = connect(&cluster, origin);
+        assert_eq!(ask(&mut client, "INCR key"), ":1");
+        cluster.stall(&[leader], &[origin]);
+        ["GET key", "MULTI", "GET key", "EXEC"].iter().for_each(|words| send(&mut client, words));
+        pause(20);
+        assert_eq!(ask(&mut connect(&cluster, other), "INCR key"), ":2");
+        cluster.kill(leader);
+        assert_eq!([(); 4].map(|()| receive(&mut client)), ["2", "+OK", "+QUEUED", "[2]"]);
+    });
+}
+
 /// The thread of a later write is preempted while the session of the first is decided.
 #[test]
 fn later_write_does_not_overtake_a_resent_one() {
