@@ -177,8 +177,9 @@ struct PeerSync {
     /// The vnode of the last exchange. Pending ones take turns from there, because a new gap may
     /// make all of them pending again before a pass is over.
     last_compared: Option<VnodeId>,
-    /// Whether it is in another region, and the pending exchanges are for a dropped backlog.
-    is_link_overloaded: bool,
+    /// Whether it is in another region, and the pending exchanges do not wait for the streams: they
+    /// are for a dropped backlog, or a takeover waits for them.
+    passes_streams: bool,
     /// Whether its link has ended with writes left to fetch. For a remote peer, that holds until
     /// another replica outside this region has been compared.
     has_left_backlog: bool,
@@ -213,7 +214,7 @@ impl PeerSync {
             former_vnodes: BTreeSet::new(),
             was_eligible: None,
             last_compared: None,
-            is_link_overloaded: false,
+            passes_streams: false,
             has_left_backlog: false,
             missed_at: SyncSeq::default(),
             compared_at: BTreeMap::new(),
@@ -606,12 +607,13 @@ impl PendingSync {
     }
 
     /// Whether an exchange with `peer` may run now. The streams go first, since they deliver most
-    /// differences, and only once; `has_delivered` says that of this node's. But on an overloaded
-    /// link they may never catch up. Nothing is fetched while the WAL is not writable.
+    /// differences, and only once; `has_delivered` says that of this node's. But those between
+    /// regions may never catch up, on an overloaded link or if they are held again and again. Nothing
+    /// is fetched while the WAL is not writable.
     pub fn can_exchange(&self, peer: NodeId, has_delivered: bool) -> bool {
         let is_due = |state: &PeerSync| {
             state.stream == StreamState::CaughtUp && has_delivered
-                || state.is_link_overloaded && state.is_linked()
+                || state.passes_streams && state.is_linked()
         };
         self.peers.get(&peer).is_some_and(is_due) && !self.wal_unwritable
     }
@@ -642,7 +644,7 @@ impl PendingSync {
         let joining = || self.joining.keys().copied().find(joins);
         let mut pending = self.peers.get(&peer).into_iter().flat_map(PeerSync::pending_in_turn);
         // The next gap would undo a full exchange, and its tombstones would delay the others.
-        let state = self.peers.get(&peer).filter(|it| !it.is_link_overloaded);
+        let state = self.peers.get(&peer).filter(|it| !it.passes_streams);
         let for_gc = state.filter(|_| self.gc_requested).map(|it| it.pending_removals.keys());
         let for_progress =
             state.filter(|_| self.is_progress_requested).map(|it| &it.missed_deletes);
@@ -762,7 +764,7 @@ impl PendingSync {
             if self.quorums.remote.vnodes.contains_key(&vnode) {
                 state.compared_at.insert(vnode, started_at);
             }
-            state.is_link_overloaded &= !state.pending.is_empty();
+            state.passes_streams &= !state.pending.is_empty();
         }
         if let Some(state) = self.peers.get_mut(&peer)
             && is_full

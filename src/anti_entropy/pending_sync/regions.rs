@@ -31,7 +31,7 @@ impl PendingSync {
         for (&vnode, others) in &self.other_replicas {
             if others.contains(&peer) && self.quorums.remote.contains(vnode, peer) {
                 state.pending.insert(vnode, self.seq.next());
-                state.is_link_overloaded = true;
+                state.passes_streams = true;
             }
         }
     }
@@ -64,7 +64,10 @@ impl PendingSync {
                 && self.quorums.remote.vnodes.contains_key(vnode)
         };
         if let Some(state) = self.peers.get_mut(&peer) {
-            state.pending.extend(vnodes.iter().filter(is_shared).map(|&vnode| (vnode, since)));
+            for &vnode in vnodes.iter().filter(is_shared) {
+                state.pending.insert(vnode, since);
+                state.passes_streams |= self.quorums.remote.contains(vnode, peer);
+            }
             out.push(Effect::StartExchange(peer));
         }
         since

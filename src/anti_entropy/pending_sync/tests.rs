@@ -81,6 +81,21 @@ fn pending_vnodes_take_turns_although_gaps_repeat() {
 }
 
 #[test]
+fn takeover_compares_with_another_region_although_its_stream_never_catches_up() {
+    let mut node = Fixture::settled();
+    node.sync.quorums.remote.peers.insert(Q, 1);
+    node.sync.quorums.remote.vnodes.insert(BOTH, false);
+    for peer in [P, Q] {
+        node.sync.on_fallen_behind(peer);
+        assert!(!node.sync.can_exchange(peer, false));
+        node.apply(|sync, out| _ = sync.request_exchanges(peer, &[BOTH], out));
+        assert_eq!(node.sync.can_exchange(peer, false), peer == Q);
+    }
+    node.finish_exchange(BOTH, Q, node.sync.seq(), false);
+    assert!(!node.sync.can_exchange(Q, false));
+}
+
+#[test]
 fn unconfirmed_entries_need_an_exchange_only_if_their_vnode_is_shared() {
     let mut node = Fixture::settled();
     [BOTH, FIRST].into_iter().for_each(|vnode| _ = node.sync.on_sent(vnode, Q));
