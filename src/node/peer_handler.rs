@@ -241,7 +241,6 @@ impl PeerHandler for NodePeerHandler {
         node.executor.drop_requests_of_peer(index);
         node.executor.on_stream_lost(&mut batch, index);
         node.executor.coordinator.on_operations_link_lost(&mut batch, index);
-        node.executor.router.on_stepped_back(&mut batch, index);
         node.executor.router.on_unfollowed(&mut batch, index, node.cluster.peers());
         node.repair.hints.on_hint_link_lost(index);
         node.executor.spawn_commit(batch);

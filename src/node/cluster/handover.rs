@@ -12,6 +12,7 @@ use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_base::time::MonotonicMs;
 use kvorum_base::wire::Cursor;
 use kvorum_coordinator::handover::{CoordinatorHandover, DeathVote};
+use kvorum_coordinator::reachability::Reachability;
 use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::thread;
@@ -317,11 +318,19 @@ impl Cluster {
         self.is_leaving() || self.handover.may_be_replaced.load(Ordering::Acquire)
     }
 
-    /// Records that `peer` has stepped back or disconnected. Returns whether it was the last one.
+    /// Records that `peer` has stepped back. Returns whether it was the last one.
     pub(crate) fn on_stepped_back(&self, peer: MemberIndex) -> bool {
         let mut own = self.handover.own.lock();
         own.on_stepped_down(peer);
         self.is_on_standby() && !own.is_pending()
+    }
+
+    /// Stops waiting for the peers whose failover is complete. A lost link is not enough: a third
+    /// replica may have acknowledged their last writes.
+    pub(crate) fn forget_replaced_predecessors(&self) {
+        let is_replaced =
+            |peer: &MemberIndex| self.routes.reachability(*peer) == Reachability::Down;
+        self.peers().filter(is_replaced).for_each(|peer| _ = self.on_stepped_back(peer));
     }
 
     /// The peers that have yet to step back.

@@ -318,6 +318,7 @@ impl Router {
     /// requests.
     pub(crate) fn poll_handover_queue(&self, batch: &mut Batch) {
         if self.cluster.is_on_standby() {
+            self.cluster.forget_replaced_predecessors();
             let others = self.cluster.pending_step_backs();
             if others.is_empty() {
                 return self.resume_coordinating(batch);
@@ -346,7 +347,7 @@ impl Router {
         }
     }
 
-    /// Handles a `peer` that has stepped back or disconnected.
+    /// Handles a `peer` that has stepped back.
     pub(crate) fn on_stepped_back(&self, batch: &mut Batch, peer: MemberIndex) {
         if self.cluster.on_stepped_back(peer) {
             self.resume_coordinating(batch);

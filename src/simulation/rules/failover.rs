@@ -47,6 +47,31 @@ fn successor_of_a_coordinator_that_restarts_at_once_knows_its_last_write() {
     });
 }
 
+/// n2 has acted for n1, and fails before it has heard that it should step back.
+#[test]
+fn returning_coordinator_knows_the_last_write_of_one_that_fails_in_the_handover() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        cluster.kill(1);
+        settle();
+        slow_down_links();
+        let returns = |cluster: &Cluster| cluster.log_text(1).matches("counts again").count();
+        let (before, began) = (returns(cluster), Instant::now());
+        cluster.launch(1);
+        while returns(cluster) == before {
+            assert!(began.elapsed() < Duration::from_secs(20));
+            thread::sleep(Duration::from_micros(100));
+        }
+        cluster.stall(&[1], &[2]);
+        cluster.stall(&[2], &[1]);
+        assert_eq!(run(cluster, 2, "SETNX lock first"), Value::Integer(1));
+        cluster.partition(&[1], &[2]);
+        cluster.kill(2);
+        cluster.heal();
+        assert_eq!(run(cluster, 1, "SETNX lock second"), Value::Integer(0));
+    });
+}
+
 /// Only n3 gets the last writes. It is far behind, and its repair takes half a minute.
 #[test]
 fn successor_gets_the_last_writes_ahead_of_a_long_repair() {
