@@ -6,14 +6,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Weak};
 
+use crate::compaction::key_files::SegmentReader;
 use crate::load::key_file::{KeyFile, key_file_name};
 use crate::log::disk::if_exists;
 use crate::log::scan::{CHUNK, FrameScanner, LaneIdentity, ScanItem};
 use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir};
 use crate::log::{Log, SegmentInfo};
 use crate::store::Store;
-
-type SegmentReader = Box<dyn FnMut(u64, &mut [u8]) -> io::Result<usize> + Send>;
 
 /// The verification of one segment.
 struct SegmentCheck {

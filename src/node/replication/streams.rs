@@ -280,8 +280,8 @@ impl Replication {
             && self.cluster.replica_vnodes().any(lacks_quorum)
     }
 
-    /// Drops backlogs that are too old or hold up the quorums, and updates the metrics. Returns the peers whose backlog
-    /// was dropped since the last call.
+    /// Drops backlogs that are too old or hold up the quorums, and updates the metrics. Returns the
+    /// peers whose backlog was dropped since the last call.
     pub(crate) fn tick(&self) -> Vec<NodeId> {
         let now = self.cluster.monotonic_now();
         let (mut bytes, mut with_gap) = (0, Vec::new());

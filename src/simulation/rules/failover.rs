@@ -72,6 +72,16 @@ fn returning_coordinator_knows_the_last_write_of_one_that_fails_in_the_handover(
     });
 }
 
+/// Leaves n3 in a repair of 30 MB that it has missed behind a cut link.
+fn begin_long_repair(cluster: &Cluster) {
+    cluster.partition(&[3], &[1, 2]);
+    settle();
+    let ballast = random_text(20_000);
+    run_each(cluster, 1, 0..1_500, &format!("SET ballast:# {ballast}"));
+    cluster.heal();
+    thread::sleep(Duration::from_secs(4));
+}
+
 /// Only n3 gets the last writes. It is far behind, and its repair takes half a minute.
 #[test]
 fn successor_gets_the_last_writes_ahead_of_a_long_repair() {
@@ -79,12 +89,7 @@ fn successor_gets_the_last_writes_ahead_of_a_long_repair() {
         for node in [2, 3] {
             let cluster = &mut start(3, EVENTUAL, "--stream-backlog-size 1mb --exchange-rate 1mb");
             run_each(cluster, 1, 0..20, "KV.QUORUM W 3 SET released:# 1");
-            cluster.partition(&[3], &[1, 2]);
-            settle();
-            let ballast = random_text(20_000);
-            run_each(cluster, 1, 0..1_500, &format!("SET ballast:# {ballast}"));
-            cluster.heal();
-            thread::sleep(Duration::from_secs(4));
+            begin_long_repair(cluster);
             cluster.stall(&[1], &[2]);
             run_each(cluster, 1, 0..20, "KV.QUORUM W 1 SET held:# 1");
             run_each(cluster, 1, 0..20, "KV.QUORUM W 1 DEL released:#");
@@ -111,12 +116,7 @@ fn replica_that_was_cut_off_counts_during_its_repair() {
     simulate(|| {
         for contract in [EVENTUAL, QUORUM] {
             let cluster = &mut start(3, contract, "--stream-backlog-size 1mb --exchange-rate 1mb");
-            cluster.partition(&[3], &[1, 2]);
-            settle();
-            let ballast = random_text(20_000);
-            run_each(cluster, 1, 0..1_500, &format!("SET ballast:# {ballast}"));
-            cluster.heal();
-            thread::sleep(Duration::from_secs(4));
+            begin_long_repair(cluster);
             cluster.kill(2);
             let killed_at = Instant::now();
             assert_eq!(run(cluster, 3, "INCR count"), Value::Integer(1));

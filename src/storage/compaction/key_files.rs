@@ -15,7 +15,7 @@ use crate::log::scan::{CHUNK, FrameScanner, LaneIdentity, ScanItem};
 use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir};
 
 /// Reads a segment's bytes at an offset.
-pub(super) type SegmentReader = Box<dyn FnMut(u64, &mut [u8]) -> io::Result<usize> + Send + Sync>;
+pub(crate) type SegmentReader = Box<dyn FnMut(u64, &mut [u8]) -> io::Result<usize> + Send + Sync>;
 
 /// Creates a scanner for a sealed segment.
 pub(super) fn scan(

@@ -35,7 +35,7 @@
 
 pub(super) mod fsync_recovery;
 mod generations;
-mod key_files;
+pub(super) mod key_files;
 mod lane;
 mod large_values;
 mod overflow_pass;
