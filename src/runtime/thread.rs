@@ -71,13 +71,3 @@ pub fn with_scratch<S: Default, T>(
     });
     buffers.with_borrow_mut(act)
 }
-
-/// Gives the calling thread about a tenth of a core that others want too. Only Linux has a priority
-/// for each thread.
-pub fn lower_priority() {
-    // Simulated threads share one real thread.
-    if cfg!(all(target_os = "linux", not(test))) {
-        // It only affects latency.
-        let _ = rustix::process::nice(10);
-    }
-}

@@ -30,7 +30,10 @@ const DISK_RESERVE_MAX: u64 = 2 << 30;
 /// eighth of all files.
 const FILE_SIZE_MIN: u64 = 8 << 20;
 
-/// How long the encoder waits at once, and how often it measures the disk.
+/// How long the encoder waits for the client at once. Old values pile up meanwhile.
+const WAIT_MAX: Duration = Duration::from_millis(10);
+
+/// How often it measures the disk.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 const NO_ROOM: &str = "it has no room for the old values of keys that change while the backup \
@@ -116,7 +119,7 @@ impl BlockBacklog {
     pub(super) fn wait_for_client(&mut self) -> io::Result<bool> {
         self.deliver()?;
         if !self.is_drained() {
-            let room = async { drop(timeout(CHECK_INTERVAL, self.client.reserve()).await) };
+            let room = async { drop(timeout(WAIT_MAX, self.client.reserve()).await) };
             self.runtime.block_on(room);
             self.deliver()?;
         }

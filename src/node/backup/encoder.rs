@@ -2,7 +2,8 @@
 //!
 //! The scan goes at the pace of the backup's client. The old values of changed keys do not: they are
 //! encoded at once, so that the store can free their memory and their segments, and wait in the
-//! [backlog](super::backlog).
+//! [backlog](super::backlog). So the thread has the priority of the writers, or a busy machine would
+//! let them overrun it.
 
 use std::io;
 use std::sync::Arc;
@@ -46,29 +47,9 @@ impl InstantEncoder {
         InstantEncoder { parts, keys: KeyEncoder::new(Box::new(emit)), backlog }
     }
 
-    /// Encodes at a low priority for as long as that keeps up with the writes. A thread cannot raise
-    /// its priority again, so that is another thread.
-    fn run(self) -> io::Result<()> {
-        let shared = Arc::new(Mutex::new((self, Ok(()))));
-        let lent = shared.clone();
-        let background = thread::spawn("kvorum-backup", move || {
-            thread::lower_priority();
-            let (encoder, outcome) = &mut *lent.lock();
-            // This stays if the thread panics.
-            *outcome = Err(io::Error::other("the encoder has failed"));
-            *outcome = encoder.encode_until(|part| part.retained().is_piling_up());
-        });
-        background?.join();
-        let (encoder, outcome) = &mut *shared.lock();
-        std::mem::replace(outcome, Ok(()))?;
-        encoder.encode_until(|_| false)?;
-        encoder.keys.flush()
-    }
-
-    /// Encodes all keys that are left, unless a part `must_stop` first.
-    fn encode_until(&mut self, must_stop: fn(&PointInTime) -> bool) -> io::Result<()> {
-        let InstantEncoder { parts, keys, backlog } = self;
-        while !parts.is_empty() && !parts.iter().any(must_stop) {
+    fn run(mut self) -> io::Result<()> {
+        let InstantEncoder { parts, keys, backlog } = &mut self;
+        while !parts.is_empty() {
             for part in parts.iter_mut() {
                 let now = part.now;
                 part.read_copies(|key, record| keys.write(key, record, now))?;
@@ -81,8 +62,10 @@ impl InstantEncoder {
                 }
             }
             // On a busy machine, a client then waits for one step instead of a whole time slice.
-            thread::yield_now();
+            if !parts.iter().any(|part| part.retained().is_piling_up()) {
+                thread::yield_now();
+            }
         }
-        Ok(())
+        keys.flush()
     }
 }

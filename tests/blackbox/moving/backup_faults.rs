@@ -1,6 +1,7 @@
 //! Backups with a slow reader, a restart, a signal or an unfinished restore.
 
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -21,9 +22,13 @@ const VALUE_SIZE: usize = 100_000;
 
 /// Writes `count` values that cannot be compressed. Each begins with `round`.
 fn write_values(client: &mut Client, count: usize, round: u8) {
+    write_range(client, 0..count, round);
+}
+
+fn write_range(client: &mut Client, keys: Range<usize>, round: u8) {
     let mut value = noise(1, VALUE_SIZE);
     value[0] = round;
-    for key in 0..count {
+    for key in keys {
         // LZ4 looks back 64 KiB, which is less than a value.
         let reply = client.call(&[&b"SET"[..], format!("{key:04}").as_bytes(), &value]).unwrap();
         assert_eq!(reply, Value::ok(), "key {key} of round {round}");
@@ -60,25 +65,31 @@ fn old_values_beyond_memory_wait_on_disk_until_the_node_needs_that_space() {
     let mut client = cluster.client(1);
     // Reading the backup would empty its backlog, so the node's open files are watched instead.
     let files = format!("/proc/{}/fd", client.info("server", "process_id").unwrap());
-    let await_spooled = |is_expected: bool| {
+    let await_spooled = |is_expected: bool, between_polls: &mut dyn FnMut()| {
         until("the backlog is on disk, or has left it", WITHIN, || {
+            between_polls();
             let links = fs::read_dir(&files).unwrap().flatten().map(|it| fs::read_link(it.path()));
             let is_spooled = links.flatten().any(|it| it.to_string_lossy().contains("/backup-"));
             (is_spooled == is_expected).then_some(()).ok_or(format!("on disk: {is_spooled}"))
         })
     };
+    // A few keys at a time, since a burst that outruns the encoder ends the backup.
+    let overwrite_until_spooled = |client: &mut Client, round| {
+        let mut firsts = (0..800).step_by(5);
+        await_spooled(true, &mut || {
+            firsts.next().into_iter().for_each(|at| write_range(client, at..at + 5, round));
+        });
+    };
     write_values(&mut client, 800, 0);
     let mut backup = start_backup(&cluster);
-    write_values(&mut client, 800, 1);
-    await_spooled(true);
+    overwrite_until_spooled(&mut client, 1);
     assert_eq!(read_rounds(&mut backup), Some(vec![0; 800]));
-    await_spooled(false);
+    await_spooled(false, &mut || {});
 
     let mut backup = start_backup(&cluster);
-    write_values(&mut client, 800, 2);
-    await_spooled(true);
+    overwrite_until_spooled(&mut client, 2);
     run_all(&mut client, "CONFIG SET maxdisk 1mb");
-    await_spooled(false);
+    await_spooled(false, &mut || {});
     until("the backup is given up", WITHIN, || match backup.run("KV.BACKUP NEXT").unwrap() {
         Value::Error(why) if why.contains("no room for the old values") => Ok(()),
         other => Err(format!("{:?}", other.error_code())),
