@@ -7,6 +7,7 @@
 //! - when it has lost the link to a third node, whose last transactions may be on only some
 //!   replicas;
 //! - before its entries, while a third node has no link to the peer (a *relay*);
+//! - when it is resent a new one, to the peers that have returned without their data;
 //! - before the hints that it has stored for the peer;
 //! - before its first writes as a [new coordinator](crate::cluster::writer_changes), to
 //!   another region.
@@ -308,8 +309,15 @@ impl RepairService {
     /// `sender` has resent a transaction that was new to this node, and may be to the others.
     pub(crate) fn on_txn_outside_stream(&self, sender: MemberIndex, vnode: VnodeId) {
         self.cluster.on_replicated_write(sender, vnode);
-        let others = self.cluster.peers().filter(|&peer| peer != sender);
-        others.for_each(|peer| self.replication.pending_resend(peer).on_txn_outside_stream());
+        let routes = &self.cluster.routes;
+        for peer in self.cluster.peers().filter(|&peer| peer != sender) {
+            let pending = self.replication.pending_resend(peer);
+            pending.on_txn_outside_stream();
+            // The sender has spared it too, and this node's next write may carry one of the keys.
+            if pending.has_waived() && routes.region(peer) == routes.region(routes.me()) {
+                self.replication.hold_stream_for_resend(peer);
+            }
+        }
     }
 
     /// The writes to the vnodes shared with `peer` that this node is sure to have.
