@@ -114,8 +114,8 @@ impl Entry {
 pub struct PartEncoder<'k> {
     key: &'k [u8],
     index: u64,
-    /// The collection and the order key at which the next elements start.
-    next: (usize, u64),
+    /// The collection and the index at which the next elements start.
+    next: (usize, usize),
 }
 
 impl<'k> PartEncoder<'k> {
@@ -144,8 +144,9 @@ impl<'k> PartEncoder<'k> {
                 ..Entry::new()
             },
             (_, Some(collection)) => {
-                let (elements, next) = collection.copy_part(from, PART_SIZE.get());
-                self.next = next.map_or((nth + 1, 0), |next| (nth, next));
+                let elements = collection.copy_part(from, PART_SIZE.get());
+                let next = from + elements.len();
+                self.next = if next < collection.len() { (nth, next) } else { (nth + 1, 0) };
                 Entry { collections: [elements].into(), ..Entry::new() }
             }
             (_, None) => return false,
@@ -219,7 +220,7 @@ impl PartAssembly {
             elements.for_each_cell(|name, cell| {
                 let collection = entry.collection_mut(elements.kind());
                 collection.update(name, |_| cell_to_update(cell));
-                collection.drop_score_index();
+                collection.drop_index();
                 count += 1;
                 if count % ELEMENTS_PER_CHECK == 0 {
                     self.cap.enforce(entry);
@@ -237,7 +238,7 @@ impl PartAssembly {
         let (seed, key_hash) = (self.entry.seed, self.entry.seed.hash_key(&self.key));
         self.entry.cache_digest(seed, key_hash);
         for collection in &mut self.entry.collections {
-            collection.build_score_index(&self.cap);
+            collection.build_index(&self.cap);
         }
     }
 

@@ -226,6 +226,12 @@ impl<R: PagedRun> ChunkList<R> {
         (chunk..self.chunk_count()).map(|chunk| self.peek(chunk))
     }
 
+    /// The chunk that has the element with this index, and how many precede it there. It loads none.
+    pub(super) fn chunk_at(&self, mut index: usize) -> (usize, usize) {
+        let holds = |&count: &u32| index.checked_sub(count as usize).map(|it| index = it).is_none();
+        (self.counts.iter().position(holds).unwrap_or(self.counts.len()), index)
+    }
+
     /// Visits the runs from `first` to the end of the chunk `last`, while `visit` returns `true`.
     /// Skips the chunks in between whose [minimum](Chunk::minimum) is above `limit`.
     pub(super) fn scan_pruned(

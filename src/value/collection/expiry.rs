@@ -1,24 +1,29 @@
 //! Expiry of collection elements (hash field TTLs).
 //!
-//! A large collection keeps an ordered index of all expiry times. Finding the expired elements is
-//! linear in their number, and checking whether there are any takes constant time. A small
+//! A large collection keeps a [score index](super::score_index) of all expiry times, whose names are
+//! the hashes of the elements' names, and which is paged like the elements. Finding the expired elements
+//! is linear in their number, and checking whether there are any takes constant time. A small
 //! collection is scanned.
-
-use std::collections::BTreeSet;
 
 use kvorum_base::time::UnixMs;
 
 use super::Collection;
 use super::cell::{expiry_of, is_cell_visible};
-
-/// Expiry times of elements, with the hashes of their names.
-pub(super) type FieldExpiryIndex = BTreeSet<(UnixMs, u64)>;
-
-/// Approximate memory per index entry, in bytes.
-const INDEX_ENTRY_SIZE: usize = 26;
+use super::score_index::ScoreIndex;
 
 /// If more than one element in this many has expired, their indexes are found by a full scan.
 const FULL_SCAN_RATIO: usize = 16;
+
+/// The score of an expiry time. It is exact for the next 280,000 years.
+pub(super) fn score_of_time(at: UnixMs) -> f64 {
+    at.0 as f64
+}
+
+/// The hashes of the names that have expired by `now`, the earliest first.
+fn expired_hashes(index: &ScoreIndex, now: UnixMs) -> impl Iterator<Item = u64> {
+    let expired = index.iter_from(0).take_while(move |(at, _)| *at <= score_of_time(now));
+    expired.filter_map(|(_, hash)| Some(u64::from_be_bytes(*hash.first_chunk()?)))
+}
 
 impl Collection {
     /// When the first element expires.
@@ -40,10 +45,7 @@ impl Collection {
     #[cold]
     fn has_unexpired(&self, now: UnixMs) -> bool {
         match &self.expiry_index {
-            Some(expiries) => {
-                self.len() > self.expiring as usize
-                    || expiries.last().is_some_and(|last| last.0 > now)
-            }
+            Some(_) => self.len() > self.expiring as usize || self.len() > self.expired_len(now),
             None => self.items().any(|item| is_cell_visible(&item.cell, now)),
         }
     }
@@ -52,7 +54,7 @@ impl Collection {
     pub(crate) fn expired_len(&self, now: UnixMs) -> usize {
         match &self.expiry_index {
             _ if !self.has_expired(now) => 0,
-            Some(expiries) => expiries.range(..=(now, u64::MAX)).count(),
+            Some(expiries) => expiries.count_below(|at, _| at <= score_of_time(now)),
             None => self.items().filter(|item| !is_cell_visible(&item.cell, now)).count(),
         }
     }
@@ -70,7 +72,7 @@ impl Collection {
         match &self.expiry_index {
             _ if !self.has_expired(now) => {}
             Some(expiries) => {
-                for &(_, hash) in expiries.range(..=(now, u64::MAX)) {
+                for hash in expired_hashes(expiries, now) {
                     let leaf = self.chunks.run(self.chunks.find_hash(hash));
                     let mut items = leaf.items(self.leaf_context()).map(|(_, item)| item);
                     let is_it = |name: &[u8]| self.seed.hash_key(name) == hash;
@@ -97,9 +99,9 @@ impl Collection {
         match &self.expiry_index {
             _ if count == 0 => Vec::new(),
             Some(expiries) if count < self.len() / FULL_SCAN_RATIO => {
-                let due = expiries.range(..=(now, u64::MAX));
+                let due = expired_hashes(expiries, now);
                 let mut indexes: Vec<usize> =
-                    due.filter_map(|expiry| self.index_of_hash(expiry.1)).collect();
+                    due.filter_map(|hash| self.index_of_hash(hash)).collect();
                 indexes.sort_unstable();
                 indexes
             }
@@ -123,9 +125,11 @@ impl Collection {
     pub(super) fn add_expiry(&mut self, name: &[u8], at: UnixMs) {
         self.expiring += 1;
         self.next_expiry = self.next_expiry.min(at);
-        if self.is_large() && !self.kind.is_ordered_by_name() {
-            let hash = self.seed.hash_key(name);
-            self.expiry_index.get_or_insert_default().insert((at, hash));
+        if self.expiring == 1 && self.needs_expiry_index() {
+            self.expiry_index = Some(Box::new(ScoreIndex::from_sorted(std::iter::empty())));
+        }
+        if let Some(expiries) = &mut self.expiry_index {
+            expiries.insert(score_of_time(at), &self.seed.hash_key(name).to_be_bytes());
         }
     }
 
@@ -133,7 +137,7 @@ impl Collection {
     pub(super) fn remove_expiry(&mut self, name: &[u8], at: UnixMs) {
         self.expiring -= 1;
         if let Some(expiries) = &mut self.expiry_index {
-            expiries.remove(&(at, self.seed.hash_key(name)));
+            expiries.remove(score_of_time(at), &self.seed.hash_key(name).to_be_bytes());
         }
     }
 
@@ -141,25 +145,26 @@ impl Collection {
     pub(super) fn refresh_next_expiry(&mut self) {
         let next = match &self.expiry_index {
             _ if self.expiring == 0 => None,
-            Some(expiries) => expiries.first().map(|first| first.0),
+            Some(expiries) => expiries.iter_from(0).next().map(|(at, _)| UnixMs(at as u64)),
             None => self.items().filter_map(|item| expiry_of(&item.cell)).min(),
         };
         self.next_expiry = next.unwrap_or(UnixMs(u64::MAX));
     }
 
-    /// Rebuilds the expiry index of a large collection; a small one needs none.
-    pub(super) fn rebuild_expiry_index(&mut self) {
-        let needs_index = self.is_large() && self.expiring > 0 && !self.kind.is_ordered_by_name();
-        self.expiry_index = needs_index.then(|| {
-            let expiries = self.items().filter_map(|item| {
-                expiry_of(&item.cell).map(|at| (at, self.seed.hash_key(item.name.bytes())))
-            });
-            Box::new(expiries.collect())
-        });
+    /// A small collection needs none.
+    pub(super) fn needs_expiry_index(&self) -> bool {
+        self.is_large() && self.expiring > 0 && !self.kind.is_ordered_by_name()
     }
 
-    /// Memory used by the expiry index.
-    pub(super) fn expiry_index_memory(&self) -> usize {
-        self.expiry_index.as_ref().map_or(0, |expiries| expiries.len() * INDEX_ENTRY_SIZE)
+    /// Rebuilds the expiry index.
+    pub(super) fn rebuild_expiry_index(&mut self) {
+        self.expiry_index = self.needs_expiry_index().then(|| {
+            let mut expiries = Vec::from_iter(self.items().filter_map(|item| {
+                Some((expiry_of(&item.cell)?, self.seed.hash_key(item.name.bytes()).to_be_bytes()))
+            }));
+            expiries.sort_unstable();
+            let members = expiries.iter().map(|(at, hash)| (score_of_time(*at), &hash[..]));
+            Box::new(ScoreIndex::from_sorted(members))
+        });
     }
 }

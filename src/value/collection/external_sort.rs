@@ -1,4 +1,4 @@
-//! Builds the score index of a sorted set that may not fit in memory, by an external merge sort.
+//! Builds the index of a collection that may not fit in memory, by an external merge sort.
 //! Inserting the members in storage order would read and write a page for each.
 
 use std::cmp::Reverse;
@@ -11,7 +11,9 @@ use kvorum_base::threshold::Threshold;
 use kvorum_base::wire::{Cursor, WireWrite};
 
 use super::Collection;
-use super::cell::score_of;
+use super::cell::{expiry_of, score_of};
+use super::expiry::score_of_time;
+use super::owner_index::OwnerIndex;
 use super::score_index::{ScoreIndex, score_sort_key};
 
 /// Bytes of a sorted sequence that are in memory during the merge.
@@ -47,29 +49,30 @@ fn read_sorted(mut blocks: PageQueue) -> impl Iterator<Item = SortedMember> {
     })
 }
 
-impl Collection {
-    /// Drops the score index, until it is [built](Self::build_score_index) again.
-    pub(crate) fn drop_score_index(&mut self) {
-        self.score_index = None;
+/// Takes the members of an index in any order.
+struct IndexSorter<'a> {
+    store: &'a Arc<dyn PageStore>,
+    /// The bytes that it may keep in memory.
+    allowance: usize,
+    sequences: Vec<PageQueue>,
+    members: Vec<SortedMember>,
+    size: usize,
+}
+
+impl IndexSorter<'_> {
+    fn push(&mut self, score: f64, name: &[u8]) {
+        self.members.push((score_sort_key(score), name.into(), score.to_bits()));
+        self.size += size_of::<SortedMember>() + name.len();
+        if self.size >= self.allowance {
+            self.sequences.push(write_sorted(&mut self.members, self.store));
+            self.size = 0;
+        }
     }
 
-    /// Builds the score index of a large sorted set within the memory that `cap` allows.
-    pub(crate) fn build_score_index(&mut self, cap: &MemoryCap) {
-        if self.kind != ValueKind::Zset || !self.is_large() {
-            return;
-        }
-        let Some((store, allowance)) = &cap.limit else { return self.rebuild_score_index() };
-        let (mut sequences, mut members, mut size) = (Vec::new(), Vec::new(), 0);
-        self.for_each_cell(|name, cell| {
-            let score = score_of(cell);
-            members.push((score_sort_key(score), name.into(), score.to_bits()));
-            size += size_of::<SortedMember>() + name.len();
-            if size >= *allowance {
-                sequences.push(read_sorted(write_sorted(&mut members, store)));
-                size = 0;
-            }
-        });
-        sequences.push(read_sorted(write_sorted(&mut members, store)));
+    fn finish(self) -> ScoreIndex {
+        let IndexSorter { store, allowance, mut sequences, mut members, .. } = self;
+        sequences.push(write_sorted(&mut members, store));
+        let mut sequences = Vec::from_iter(sequences.into_iter().map(read_sorted));
         let firsts = sequences.iter_mut().enumerate();
         let mut heap: BinaryHeap<_> =
             firsts.filter_map(|(nth, sorted)| Some(Reverse((sorted.next()?, nth)))).collect();
@@ -83,6 +86,51 @@ impl Collection {
                 paged_at = index.memory();
             }
         }
-        self.score_index = Some(Box::new(index));
+        index
+    }
+}
+
+impl Collection {
+    /// Drops the index, until it is [built](Self::build_index) again.
+    pub(crate) fn drop_index(&mut self) {
+        (self.score_index, self.owner_index, self.expiry_index) = (None, None, None);
+    }
+
+    /// Builds the index of a large collection within the memory that `cap` allows.
+    pub(crate) fn build_index(&mut self, cap: &MemoryCap) {
+        if !self.is_large() {
+            return;
+        }
+        let Some((store, allowance)) = &cap.limit else {
+            self.rebuild_score_index();
+            self.rebuild_owner_index();
+            return self.rebuild_expiry_index();
+        };
+        let sort = |add_members: &dyn Fn(&mut IndexSorter<'_>)| {
+            let (sequences, members) = (Vec::new(), Vec::new());
+            let mut sorter =
+                IndexSorter { store, allowance: *allowance, sequences, members, size: 0 };
+            add_members(&mut sorter);
+            sorter.finish()
+        };
+        if self.kind == ValueKind::Zset {
+            let index =
+                sort(&|all| self.for_each_cell(|name, cell| all.push(score_of(cell), name)));
+            self.score_index = Some(Box::new(index));
+        }
+        if self.kind == ValueKind::Stream {
+            let keys = sort(&|all| self.for_each_owner_key(|key| all.push(0.0, &key)));
+            self.owner_index = Some(Box::new(OwnerIndex::of_keys(keys)));
+        }
+        if self.needs_expiry_index() {
+            let index = sort(&|all| {
+                self.for_each_cell(|name, cell| {
+                    if let Some(at) = expiry_of(cell) {
+                        all.push(score_of_time(at), &self.seed.hash_key(name).to_be_bytes());
+                    }
+                })
+            });
+            self.expiry_index = Some(Box::new(index));
+        }
     }
 }

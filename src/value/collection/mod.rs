@@ -69,7 +69,6 @@ use super::view::ValueKind;
 
 use cell::{digest_of, expiry_of, is_cell_visible, register_of, score_of, to_element};
 use chunk_list::{BatchVec, ChunkList, ChunkPosition};
-use expiry::FieldExpiryIndex;
 use layout::ONLY_LEAF_SIZE_MAX;
 use leaf::{ACTORS_MAX, Cell, Leaf, LeafContext, LeafItem, LeafOrigin};
 use owner_index::OwnerIndex;
@@ -116,7 +115,7 @@ pub(super) struct Collection {
     /// of all expiries.
     expiring: u32,
     next_expiry: UnixMs,
-    expiry_index: Option<Box<FieldExpiryIndex>>,
+    expiry_index: Option<Box<ScoreIndex>>,
     /// Bytes used by all leaves, and their total capacity.
     used_bytes: usize,
     capacity_bytes: usize,
@@ -539,7 +538,7 @@ impl Collection {
     pub(super) fn memory(&self) -> usize {
         let index = self.paged_index().map_or(0, ScoreIndex::memory);
         let tail = self.tail_offsets.capacity() * size_of::<u32>();
-        self.chunks.memory(self.capacity_bytes) + index + self.expiry_index_memory() + tail
+        self.chunks.memory(self.capacity_bytes) + index + tail
     }
 
     /// Bytes of all elements.

@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 
+use crate::element::OwnedName;
 use crate::stream::name::PENDING;
 use crate::stream::pending::owner_key;
 use crate::view::ValueKind;
@@ -29,6 +30,12 @@ pub(super) struct OwnerIndex {
 }
 
 impl OwnerIndex {
+    /// The index that has these keys of all pending deliveries.
+    pub(super) fn of_keys(keys: ScoreIndex) -> OwnerIndex {
+        let pending_count = keys.count_below(|_, _| true);
+        OwnerIndex { pending_count, keys: (pending_count > UNINDEXED_MAX.get()).then_some(keys) }
+    }
+
     /// Whether an element belongs in the index.
     pub(super) fn covers(name: &[u8]) -> bool {
         name.first() == Some(&PENDING)
@@ -96,15 +103,16 @@ impl Collection {
             return;
         }
         let mut keys = Vec::new();
+        self.for_each_owner_key(|key| keys.push(key));
+        keys.sort_unstable();
+        let keys = ScoreIndex::from_sorted(keys.iter().map(|key| (0.0, &key[..])));
+        self.owner_index = Some(Box::new(OwnerIndex::of_keys(keys)));
+    }
+
+    /// Visits the keys of a stream's pending deliveries, in the order of the elements.
+    pub(super) fn for_each_owner_key(&self, mut visit: impl FnMut(OwnedName)) {
         self.scan_from(&[PENDING], |name, cell| {
-            keys.extend(OwnerIndex::covers(name).then(|| owner_key(name, &text_of(cell))));
-            OwnerIndex::covers(name)
+            OwnerIndex::covers(name).then(|| visit(owner_key(name, &text_of(cell)))).is_some()
         });
-        let pending_count = keys.len();
-        let keys = (pending_count > UNINDEXED_MAX.get()).then(|| {
-            keys.sort_unstable();
-            ScoreIndex::from_sorted(keys.iter().map(|key| (0.0, &key[..])))
-        });
-        self.owner_index = Some(Box::new(OwnerIndex { pending_count, keys }));
     }
 }

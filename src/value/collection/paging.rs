@@ -52,13 +52,15 @@ fn head_of(leaf: &Leaf, context: LeafContext<'_>) -> Leaf {
 }
 
 impl Collection {
-    /// The score index of a sorted set, or the owner keys of a stream.
+    /// The score index of a sorted set, the expiry index of a hash, or the owner keys of a stream.
     pub(super) fn paged_index(&self) -> Option<&ScoreIndex> {
-        self.score_index.as_deref().or_else(|| self.owner_index.as_ref()?.keys.as_ref())
+        let boxed = self.score_index.as_deref().or(self.expiry_index.as_deref());
+        boxed.or_else(|| self.owner_index.as_ref()?.keys.as_ref())
     }
 
     pub(super) fn paged_index_mut(&mut self) -> Option<&mut ScoreIndex> {
-        self.score_index.as_deref_mut().or_else(|| self.owner_index.as_mut()?.keys.as_mut())
+        let boxed = self.score_index.as_deref_mut().or(self.expiry_index.as_deref_mut());
+        boxed.or_else(|| self.owner_index.as_mut()?.keys.as_mut())
     }
 
     /// The memory of the chunks that have a page.

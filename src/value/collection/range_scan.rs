@@ -121,15 +121,25 @@ impl Collection {
         })
     }
 
-    /// A copy, only for encoding, of about `size` bytes of elements from the order key `from` on.
-    /// Also returns where the rest starts.
-    pub(crate) fn copy_part(&self, from: u64, size: usize) -> (Collection, Option<u64>) {
+    /// A copy, only for encoding, of about `size` bytes of elements from the index `from` on. Order
+    /// keys would not do, since all pending deliveries of a group share one.
+    pub(crate) fn copy_part(&self, from: usize, size: usize) -> Collection {
         let mut part = Collection::for_appending(self.kind, self.seed, size);
-        let next = self.visit_range(&(from..=u64::MAX), size, |item| {
-            part.append(item.name.bytes(), &cell_to_update(&item.cell));
-            size_of_item(&item)
-        });
-        (part, next)
+        let ((first, mut skip), mut copied) = (self.chunks.chunk_at(from), 0);
+        for leaves in self.chunks.peek_from(first) {
+            for leaf in leaves.iter() {
+                let skipped = skip.min(leaf.count as usize);
+                skip -= skipped;
+                for (_, item) in leaf.items(self.leaf_context()).skip(skipped) {
+                    part.append(item.name.bytes(), &cell_to_update(&item.cell));
+                    copied += size_of_item(&item);
+                }
+                if copied >= size {
+                    return part;
+                }
+            }
+        }
+        part
     }
 
     /// Calls `change` with each element in a range, and returns the updates other than `Keep`.

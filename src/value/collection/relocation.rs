@@ -20,6 +20,7 @@ impl Collection {
         if cursor.next == cursor.passed {
             self.cached_digest = self.cached_digest.take().map(|it| step.relocate_box(it));
             self.score_index = self.score_index.take().map(|it| step.relocate_box(it));
+            self.expiry_index = self.expiry_index.take().map(|it| step.relocate_box(it));
             self.owner_index = self.owner_index.take().map(|it| step.relocate_box(it));
             step.relocate_vec(&mut self.tail_offsets);
         }

@@ -97,7 +97,7 @@ fn assert_consistent(collection: &Collection) -> Result<(), TestCaseError> {
     let ends: Vec<UnixMs> = collection.items().filter_map(|item| expiry_of(&item.cell)).collect();
     prop_assert_eq!(collection.first_expiry(), ends.iter().min().copied());
     prop_assert_eq!(
-        collection.expiry_index.as_ref().map_or(0, |ends| ends.len()),
+        collection.expiry_index.as_ref().map_or(0, |ends| ends.iter_from(0).count()),
         match collection.is_large() {
             true => ends.len(),
             false => 0,
