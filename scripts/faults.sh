@@ -18,6 +18,7 @@
 #                                        backups, and a growth from three nodes to six
 #   scripts/faults.sh stalls SECONDS     all three levels with disks that hang or are slow, and a
 #                                        slow name server
+#   scripts/faults.sh damage SECONDS     all three levels with flipped bits on one node at a time
 #
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
@@ -57,6 +58,10 @@ elif [[ ${1-} == shards ]]; then
   shift
 elif [[ ${1-} == stalls ]]; then
   test=faults::stalls::cluster_outlasts_stalled_disks_and_name_servers
+  export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
+  shift
+elif [[ ${1-} == damage ]]; then
+  test=faults::damage::damage_costs_no_write
   export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
   shift
 elif [[ ${1-} == home ]]; then

@@ -1,11 +1,13 @@
 //! `kvorum server`: runs one node from startup to shutdown.
 
+use std::cell::Cell;
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::process::{self, ExitCode};
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvorum_admin::AdminPort;
 use kvorum_config::environment::{LOG_COLOR, STOP_WITH_STDIN};
@@ -18,6 +20,7 @@ use kvorum_net::listener::Listener;
 use kvorum_node::Node;
 use kvorum_node::cluster::config_fingerprint::flags_of;
 use kvorum_node::cluster::disk_state::SharedDiskState;
+use kvorum_node::common::clock;
 use kvorum_node::common::options::Options;
 use kvorum_node::disk_watchdog::{DiskWatchdog, watch_startup};
 use kvorum_node::linear::files::GroupFiles;
@@ -31,6 +34,7 @@ use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::host::StopSignals;
 use kvorum_runtime::task::{TaskSet, TaskThread, spawn, spawn_blocking};
 use kvorum_runtime::thread;
+use kvorum_runtime::time::timeout;
 use kvorum_runtime::{error, info, log_target, warn};
 use kvorum_script::engine::STACK_SIZE;
 use kvorum_server::sockets::{ClientListeners, listen_tcp};
@@ -38,6 +42,7 @@ use kvorum_server::tls_acceptor::TlsAcceptor;
 use kvorum_server::{self as server, Server, linger, output_limit, user_source};
 use kvorum_storage::allocator::purge_huge_allocations_eagerly;
 use kvorum_storage::log::disk::local_disk;
+use kvorum_storage::log::timed_disk::DiskCalls;
 use kvorum_storage::log::{self, Log, LogLayout};
 use kvorum_storage::node_state::NodeState;
 use kvorum_storage::node_state::cluster_identity::ClusterIdentity;
@@ -126,7 +131,7 @@ fn make_absolute(path: &mut PathBuf) {
 pub enum ExitAction {
     /// The process ends.
     Stop,
-    /// The data directory has changed in a way that only a new process can apply.
+    /// The data directory has changed in a way that only a new process can apply, or a page is lost.
     Restart,
 }
 
@@ -211,23 +216,53 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     spawn(output_limit::enforce_soft_limit_loop(server.clone()));
     let (stop, stopping) = watch::channel(false);
     let serving = spawn(server.clone().serve(clients, TaskThread::start("standby")?, stopping));
-    let mut stop_reason = pin!(stop_requested(&server, signals));
-    let why = tokio::select! {
-        biased;
-        why = &mut stop_reason => why,
-        started = start(&node, peers, import) => {
-            started?;
-            report_start(settings, &node, &addresses);
-            stop_reason.await
-        }
+    let (mut stop_reason, action) = (pin!(stop_requested(&server, signals)), Cell::new(None));
+    let run = async {
+        let why = tokio::select! {
+            biased;
+            why = &mut stop_reason => why,
+            started = start(&node, peers, import) => {
+                started?;
+                report_start(settings, &node, &addresses);
+                stop_reason.await
+            }
+        };
+        info!("shutting down: {why}");
+        action.set(Some(if why == RESTART_REASON {
+            ExitAction::Restart
+        } else {
+            ExitAction::Stop
+        }));
+        admin.detach();
+        node.leave().await;
+        stop.send_replace(true);
+        let _ = serving.await;
+        close(node.clone(), node_state.clone()).await
     };
-    info!("shutting down: {why}");
-    admin.detach();
-    node.leave().await;
-    stop.send_replace(true);
-    let _ = serving.await;
-    close(node, node_state).await?;
-    Ok(if why == RESTART_REASON { ExitAction::Restart } else { ExitAction::Stop })
+    tokio::select! {
+        biased;
+        () = DiskCalls::of_process().wait_for_lost_page() => {
+            record_lost_page(&node, node_state.clone()).await?
+        }
+        ended = run => ended?,
+    }
+    Ok(action.take().unwrap_or(ExitAction::Restart))
+}
+
+/// Prepares the start that rebuilds the pages. No orderly shutdown is possible, since the work that
+/// has lost one keeps its locks.
+///
+/// # Errors
+/// The node is still loading, so another start would end the same way.
+async fn record_lost_page(node: &Node, node_state: Arc<NodeState>) -> io::Result<()> {
+    if node.engine.is_loading() {
+        return Err(io::Error::other("its disk does not return what was written to it"));
+    }
+    warn!("restarting to rebuild the page file; no write is lost, and clients must reconnect");
+    let persist = spawn_blocking(move || node_state.persist_last_lost_page(clock::now()));
+    // Without it, the next process only fails to report the damage.
+    let _ = timeout(Duration::from_secs(1), persist).await;
+    Ok(())
 }
 
 /// Whether only a Unix socket leads to a single node. Its permissions would be of no use beside an
@@ -529,7 +564,6 @@ fn stdin_closed() -> oneshot::Receiver<()> {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc::channel;
-    use std::time::Duration;
 
     use super::*;
 

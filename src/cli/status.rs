@@ -17,6 +17,7 @@ use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table};
 use kvorum_base::size::format_bytes;
 use kvorum_linear::replica::amnesia::split_term;
 use kvorum_membership::usage::{ResourceUsage, fullest};
+use kvorum_node::common::clock;
 use kvorum_resp::value::RespValue;
 use kvorum_runtime::host::print_line;
 use kvorum_runtime::thread;
@@ -136,7 +137,7 @@ fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool
     let members = read(&client.call(&["KV.STATUS"])?)?;
     let is_json = flags.get_flag("json");
     let summary = if is_json { String::new() } else { summary(&mut client, &members) };
-    let set_aside = if is_json { String::new() } else { set_aside_notes(&mut client, &members) };
+    let disks = if is_json { String::new() } else { disk_notes(&mut client, &members) };
     // Last, because a connection is unusable after a timeout.
     let problems = ProblemList::fetch(&mut client);
     let text = match is_json {
@@ -147,7 +148,7 @@ fn report(host: &str, port: u16, flags: &ArgMatches) -> io::Result<(String, bool
                 Ok(problems) => problems.render(flags),
                 Err(why) => format!("{}no diagnosis from this node: {why}", own_notes(&members)),
             };
-            format!("{summary}{}\n{set_aside}{problems}", table(&members, flags.get_flag("wide")))
+            format!("{summary}{}\n{disks}{problems}", table(&members, flags.get_flag("wide")))
         }
     };
     Ok((text, is_healthy(&members)))
@@ -178,23 +179,35 @@ fn summary(client: &mut Client, members: &[MemberFields]) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ") + "\n"
 }
 
-/// A line for each member that keeps keys which repair has dropped.
-fn set_aside_notes(client: &mut Client, members: &[MemberFields]) -> String {
+/// Lines on the largest page file, on the oldest scrub, and on each member that keeps keys which
+/// repair has dropped.
+fn disk_notes(client: &mut Client, members: &[MemberFields]) -> String {
     // A report would wait for a member that is not up.
     let reports = all_up(members).then(|| client.call(&["KV.REPORT", "STATS"]).ok()).flatten();
-    let note = |member: &MemberFields| {
-        let node = text(field(member, "node"));
-        let metrics = map_field(map_field(reports.as_ref()?, &node)?, "metrics")?;
-        let size = match map_field(metrics, "set_aside_bytes")? {
-            RespValue::Double(bytes) => *bytes as u64,
-            other => text(other).parse().ok()?,
-        };
-        let place = "in `set-aside` in its data directory";
-        (size > 0).then(|| {
-            format!("{node} keeps {} of deleted or expired keys {place}\n", format_bytes(size))
-        })
+    let value = |node: &str, name: &str| match map_field(
+        map_field(map_field(reports.as_ref()?, node)?, "metrics")?,
+        name,
+    )? {
+        RespValue::Double(number) => Some(*number as u64),
+        other => text(other).parse().ok(),
     };
-    members.iter().filter_map(note).collect()
+    let nodes = Vec::from_iter(members.iter().map(|member| text(field(member, "node"))));
+    let positive = |name: &'static str| {
+        nodes.iter().filter_map(move |node| Some((value(node, name).filter(|it| *it > 0)?, node)))
+    };
+    let pages = positive("page_file_bytes").max().map(|(size, node)| {
+        let [size, log] = [size, value(node, "log_bytes").unwrap_or(0)].map(format_bytes);
+        format!("largest page file: {node}, {size} beside {log} of log\n")
+    });
+    let scrub = positive("last_scrub_timestamp_seconds").min().map(|(ended_s, node)| {
+        let hours = (clock::now().0 / 1_000).saturating_sub(ended_s) / 3_600;
+        format!("oldest scrub: {node}, ended {hours} h ago\n")
+    });
+    let set_aside = positive("set_aside_bytes").map(|(size, node)| {
+        let place = "in `set-aside` in its data directory";
+        format!("{node} keeps {} of deleted or expired keys {place}\n", format_bytes(size))
+    });
+    pages.into_iter().chain(scrub).chain(set_aside).collect()
 }
 
 /// What KV.STATUS itself says of the asked node's problems, a line for each. It is all that a node

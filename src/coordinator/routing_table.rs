@@ -61,6 +61,7 @@ struct MemberView {
     hints_full: AtomicBool,
     /// Whether it reports that its WAL is not writable.
     is_log_failing: AtomicBool,
+    is_low_on_space: AtomicBool,
     /// Whether a request to it is overdue.
     is_slow: AtomicBool,
     /// Whether it agrees to the `together` layout.
@@ -118,6 +119,7 @@ impl MemberView {
             reachability: AtomicU8::new(reachability_code(Reachability::Down)),
             hints_full: AtomicBool::new(false),
             is_log_failing: AtomicBool::new(false),
+            is_low_on_space: AtomicBool::new(false),
             is_slow: AtomicBool::new(false),
             allows_together: AtomicBool::new(true),
             region: AtomicU8::new(0),
@@ -131,6 +133,7 @@ impl MemberView {
         reachability.store(reachability_code(Reachability::Down), Ordering::Release);
         hints_full.store(false, Ordering::Release);
         self.is_log_failing.store(false, Ordering::Release);
+        self.is_low_on_space.store(false, Ordering::Release);
         is_slow.store(false, Ordering::Release);
         allows_together.store(true, Ordering::Release);
     }
@@ -460,6 +463,16 @@ impl RoutingTable {
     /// Whether a member reports that its WAL is not writable.
     pub fn is_log_failing(&self, peer: MemberIndex) -> bool {
         self.member(peer).is_log_failing.load(Ordering::Acquire)
+    }
+
+    /// Records whether a member's disk has only its reserve for deletes left.
+    pub fn set_low_on_space(&self, member: MemberIndex, is_low: bool) {
+        self.member(member).is_low_on_space.store(is_low, Ordering::Release);
+    }
+
+    /// Whether a member reports that.
+    pub fn is_low_on_space(&self, member: MemberIndex) -> bool {
+        self.member(member).is_low_on_space.load(Ordering::Acquire)
     }
 
     /// The other replicas that are linked, but cannot write. Each has what it has acknowledged, so it

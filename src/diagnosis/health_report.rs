@@ -84,6 +84,11 @@ pub struct HealthReport {
     pub has_damage_in_use: bool,
     /// Whole hours since its last scrub ended.
     pub scrub_age_hours: Option<u64>,
+    /// Whether its disk has only the reserve for deletes left.
+    pub is_low_on_space: bool,
+    /// What its logs and its page files take of the disk.
+    pub log_bytes: u64,
+    pub page_file_bytes: u64,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -172,6 +177,9 @@ impl HealthReport {
         put_keys(&self.unreadable_keys, &mut out);
         out.put_u8(self.has_damage_in_use.into());
         out.put_varint(self.scrub_age_hours.map_or(0, |hours| hours + 1));
+        out.put_u8(self.is_low_on_space.into());
+        out.put_varint(self.log_bytes);
+        out.put_varint(self.page_file_bytes);
         out
     }
 
@@ -211,6 +219,9 @@ impl HealthReport {
             unreadable_keys: if at.is_empty() { Vec::new() } else { decode_keys(at)? },
             has_damage_in_use: !at.is_empty() && at.u8()? != 0,
             scrub_age_hours: if at.is_empty() { None } else { at.varint()?.checked_sub(1) },
+            is_low_on_space: !at.is_empty() && at.u8()? != 0,
+            log_bytes: if at.is_empty() { 0 } else { at.varint()? },
+            page_file_bytes: if at.is_empty() { 0 } else { at.varint()? },
         })
     }
 }
@@ -320,6 +331,9 @@ mod tests {
             unreadable_keys: vec![(1, b"user:7".to_vec())],
             has_damage_in_use: true,
             scrub_age_hours: Some(0),
+            is_low_on_space: true,
+            log_bytes: 9,
+            page_file_bytes: 8,
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };

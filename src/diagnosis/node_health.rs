@@ -111,17 +111,35 @@ impl NodeHealth<'_> {
         let (node, disk) = (self.member.node(), self.member.usage.disk);
         let summary = match &self.report.log_error {
             Some(why) => format!("{node} cannot write its log: {why}."),
-            None if disk.is_full() => format!("The disk of {node} is full: {}.", describe(disk)),
+            None if disk.is_full() || self.report.is_low_on_space => {
+                format!("The disk of {node} is full: {}.", describe(disk))
+            }
             None if self.member.is_log_failing => format!("{node} cannot write its log."),
             None => return None,
         };
         let problem = Problem::new(ProblemKind::DiskFailing, Severity::Critical, summary)
             .stopping(reported(self.facts, [self.report], RejectionCause::LogError));
         Some(self.without_its_replicas(problem).step(
-            "Free or add space, or repair the disk. Writes then resume by themselves. To free \
-             what deleted and overwritten keys take:",
+            format!(
+                "{}Free or add space, delete keys, or repair the disk. Writes then resume by \
+                 themselves. To free what deleted and overwritten keys take:",
+                self.page_file_note()
+            ),
             [self.redis_cli("BGREWRITEAOF")],
         ))
+    }
+
+    /// A sentence and a space, if the node has a page file.
+    fn page_file_note(&self) -> String {
+        match [self.report.log_bytes, self.report.page_file_bytes] {
+            [_, 0] => String::new(),
+            sizes => {
+                let [log, pages] = sizes.map(format_bytes);
+                format!(
+                    "Its log takes {log}, and its page file {pages}, which `du` does not show. "
+                )
+            }
+        }
     }
 
     fn keys_unreadable(&self) -> Option<Problem> {
@@ -269,10 +287,11 @@ impl NodeHealth<'_> {
             let summary = format!("{node} lags {} s behind.", member.lag_ms / 1_000);
             warn(Lag, summary, "Check its disk and its network.");
         }
-        let is_full = || disk.is_full() || !maxdisk_outages(self.facts).is_empty();
+        let is_full =
+            || disk.is_full() || report.is_low_on_space || !maxdisk_outages(self.facts).is_empty();
         if disk.limit > 0 && disk.percent() > DISK_PERCENT_MAX && !is_full() {
             let summary = format!("The disk of {node} is nearly full: {}.", describe(disk));
-            warn(NearLimit, summary, "Free or add space.");
+            warn(NearLimit, summary, &format!("{}Free or add space.", self.page_file_note()));
         }
         // A node with `maxmemory` is meant to run at that limit.
         let is_unlimited = member.report.is_some() && report.maxmemory == 0;

@@ -2,6 +2,7 @@
 //! each the limit above which its executor evicts.
 
 mod agreed_settings;
+mod disk_reserve;
 mod eviction_wait;
 mod reported_policy;
 
@@ -112,6 +113,7 @@ impl DataLimiter {
         let (own, topology) = (self.engine.data_limits(), self.cluster.topology());
         self.executor.replication.maxmemory.store(own.memory, Ordering::Relaxed);
         self.poll_undersized(own.memory, limits.memory);
+        self.poll_disk_reserve();
         let groups = self.engine.attached();
         let engines = groups.iter().chain([&self.engine]);
         let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();

@@ -78,6 +78,7 @@ impl<'a> HealthProbe<'a> {
         let named =
             unreadable.iter().map(|key| (Database::of(key).0.into(), name_of(key).to_vec()));
         let scrubbed = engine.scrubber.stats().last_ended.0;
+        let files = if can_read { engine.persistence() } else { Default::default() };
         HealthReport {
             restored_keys: self.node.metrics.keys_restored.value(),
             has_damage_in_use: self.node.metrics.damage_found.value() > 0,
@@ -102,6 +103,9 @@ impl<'a> HealthProbe<'a> {
             tombstones: repair.gc.tombstone_backlog().map(|backlog| backlog.to_string()),
             certificate_days: None,
             log_error: engine.attached().iter().chain([engine]).find_map(|one| one.log_error()),
+            is_low_on_space: cluster.routes.is_low_on_space(cluster.routes.me()),
+            log_bytes: files.log_bytes,
+            page_file_bytes: files.page_file_bytes,
             rejections: if can_read { self.rejections() } else { Vec::new() },
             leaderless_groups: leaderless.map(group_report).collect(),
             is_following: can_read && !self.marker_values(FOLLOW_MARKER).is_empty(),
@@ -313,7 +317,7 @@ fn write_rejection(engine: &Engine) -> Option<(RejectionCause, bool)> {
     let cause = match error.or_else(|| engine.capacity_error(clock::now()))? {
         WriteError::Oom => RejectionCause::Maxmemory,
         WriteError::DiskLimit => RejectionCause::Maxdisk,
-        WriteError::Misconf(_) => RejectionCause::LogError,
+        WriteError::DiskReserve | WriteError::Misconf(_) => RejectionCause::LogError,
     };
     Some((cause, false))
 }

@@ -9,7 +9,7 @@ use fastrand::Rng;
 
 use crate::harness::degraded::{AnySetup, draw_plan};
 use crate::harness::schedule::{DEGRADATION, Fault};
-use crate::harness::{Plan, Totals, dynamo, linear};
+use crate::harness::{Plan, Totals, damage, dynamo, linear};
 use crate::platform::PREVIOUS_RELEASE_ON;
 use crate::support::env::env_or;
 
@@ -22,8 +22,8 @@ const TEST: &str = "simulation::scenario::cluster_keeps_its_promises_whatever_fa
 /// long ones, and are quicker to repeat.
 const RUN: Duration = Duration::from_secs(12);
 
-/// So many consecutive seeds have each healthy set-up, and one of each other scenario.
-const CYCLE: u64 = 15;
+/// So many consecutive seeds have each healthy set-up, and the other scenarios.
+const CYCLE: u64 = 17;
 
 #[derive(Clone, Copy, Debug)]
 enum Scenario {
@@ -33,6 +33,8 @@ enum Scenario {
     Degraded(AnySetup),
     /// All clocks jump and return, and then a group loses its leader again and again.
     Clocks(linear::Setup),
+    /// The files of one node are damaged, too.
+    Damaged(AnySetup),
     /// Users change, on so many nodes.
     Users(usize),
 }
@@ -47,6 +49,8 @@ impl Scenario {
             Scenario::Users([3, 5][cycle % 2]),
             Scenario::Degraded(degraded[cycle % degraded.len()]),
             Scenario::Clocks(linear::SETUPS[cycle % 3]),
+            Scenario::Damaged(degraded[2 * cycle % degraded.len()]),
+            Scenario::Damaged(degraded[(2 * cycle + 1) % degraded.len()]),
         ];
         healthy.chain(others).nth((seed % CYCLE) as usize).expect("a whole cycle")
     }
@@ -64,6 +68,9 @@ impl Scenario {
                 let opening = vec![Fault::ClockJumpAll, Fault::Scatter, Fault::Scatter];
                 linear::run(setup, &plan(opening, Duration::ZERO), seed, totals)
             }
+            Scenario::Damaged(setup) => {
+                setup.run(&damage::draw_plan(seed, Duration::ZERO), seed, totals)
+            }
             Scenario::Users(size) => users::run(size, seed, totals),
         }
     }
@@ -75,6 +82,7 @@ impl fmt::Display for Scenario {
             Scenario::Healthy(setup) => setup.fmt(f),
             Scenario::Degraded(setup) => write!(f, "degraded-{setup}"),
             Scenario::Clocks(setup) => write!(f, "clocks-{setup}"),
+            Scenario::Damaged(setup) => write!(f, "damaged-{setup}"),
             Scenario::Users(size) => write!(f, "users-{size}"),
         }
     }
@@ -85,8 +93,9 @@ fn cluster_keeps_its_promises_whatever_fails() {
     if let Some(seed) = chosen_seed() {
         return run_here(seed, move || {
             let (scenario, totals) = (Scenario::of(seed), Totals::default());
-            PREVIOUS_RELEASE_ON
-                .set(Vec::from_iter((seed % 4 == 3).then(|| fastrand::usize(1..=3))));
+            // The previous release has no scrub.
+            let is_mixed = seed % 4 == 3 && !matches!(scenario, Scenario::Damaged(_));
+            PREVIOUS_RELEASE_ON.set(Vec::from_iter(is_mixed.then(|| fastrand::usize(1..=3))));
             scenario.run(seed, &totals).unwrap_or_else(|why| panic!("{scenario}: {why}"));
             let totals = totals.0.into_inner().unwrap();
             let counts = ["requests acknowledged", "users deleted", "users kept"];

@@ -296,6 +296,8 @@ fn no_write_overtakes_a_flush() {
         let (mut reader, is_over) = (cluster.client(3), &AtomicBool::new(false));
         reader.run("READONLY").unwrap();
         thread::sleep(Duration::from_secs(3));
+        // Otherwise the replica would merge the write and the flush in one batch.
+        cluster.throttle(3, 50_000);
         let mut seen = BTreeSet::new();
         with_preemption(Duration::from_millis(5), || {
             thread::scope(|scope| {

@@ -169,6 +169,16 @@ function place({ region, "region-lag-ms": lagMs = 0 }, zone) {
   return html("div", name, html("small", lagMs ? `lag ${seconds(lagMs / 1000)}` : "no lag"));
 }
 
+/** @type {(metrics: Counters["metrics"]) => string} */
+function describeFiles({ log_bytes, page_file_bytes, last_scrub_timestamp_seconds: scrubbed }) {
+  const parts = [
+    `its log: ${bytes(log_bytes)}`,
+    page_file_bytes > 0 && `page file: ${bytes(page_file_bytes)}`,
+    scrubbed > 0 && `scrubbed ${seconds(Math.max(1, Date.now() / 1000 - scrubbed))} ago`,
+  ];
+  return parts.filter(Boolean).join(", ");
+}
+
 /** @type {(cluster: Cluster) => Node} */
 const renderNodes = ({ members, ring, stats }) =>
   panel(members, (all) =>
@@ -180,7 +190,7 @@ const renderNodes = ({ members, ring, stats }) =>
       all.map((member) => {
         const { node } = member;
         const own = stats?.value?.[node];
-        const log = own && `its log: ${bytes(own.metrics.log_bytes)}`;
+        const log = own && describeFiles(own.metrics);
         const name = html(`b.swatch.${nodeTone(node)}`, node);
         return [
           html("div", name, html("small", `${toText(member.host)}:${member.port}`)),

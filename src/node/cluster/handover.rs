@@ -34,6 +34,7 @@ const FAR_BEHIND: u8 = 128;
 /// The flags in the last byte.
 const REMOTE_PARTS: u8 = 1;
 const HINTS: u8 = 2;
+const LOW_ON_SPACE: u8 = 4;
 
 /// A gap of this many milliseconds between gossip ticks means that the process was paused. Peers
 /// declare a node dead only after more than twice that.
@@ -57,6 +58,8 @@ pub(crate) struct StatusMessage {
     pub(crate) is_full: bool,
     /// The sender's WAL is not writable.
     pub(crate) is_log_failing: bool,
+    /// Its disk has only the reserve for deletes left.
+    pub(crate) is_low_on_space: bool,
     pub(crate) repair: RepairStatus,
     pub(crate) step_back: bool,
     pub(crate) stepped_back: bool,
@@ -99,7 +102,8 @@ impl StatusMessage {
         status[6..14].copy_from_slice(&self.applied_epoch.0.to_le_bytes());
         status[14..22].copy_from_slice(&self.fenced.0.to_le_bytes());
         status[22] = (u8::from(self.repair.has_remote_parts) * REMOTE_PARTS)
-            | (u8::from(self.repair.has_hints) * HINTS);
+            | (u8::from(self.repair.has_hints) * HINTS)
+            | (u8::from(self.is_low_on_space) * LOW_ON_SPACE);
         status
     }
 
@@ -119,6 +123,7 @@ impl StatusMessage {
             is_eligible: body.first() == Some(&0),
             is_full: body.get(1) == Some(&1),
             is_log_failing: handover & LOG_FAILING != 0,
+            is_low_on_space: last & LOW_ON_SPACE != 0,
             repair: RepairStatus {
                 is_unrepaired: handover & UNREPAIRED != 0,
                 is_partly_repaired: handover & PARTLY_REPAIRED != 0,
@@ -399,6 +404,7 @@ impl Cluster {
             is_eligible: self.is_quorum_eligible(engine) || is_silent,
             is_full: self.routes.is_hints_full(self.routes.me()),
             is_log_failing: engine.is_ignoring_changes(),
+            is_low_on_space: self.routes.is_low_on_space(self.routes.me()),
             repair,
             step_back: self.handover.own.lock().is_waiting_for(peer),
             stepped_back: false,
@@ -415,7 +421,7 @@ mod tests {
 
     #[test]
     fn status_round_trips_and_decodes_older_formats() {
-        for bits in 0..4_096u16 {
+        for bits in 0..8_192u16 {
             let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
@@ -425,6 +431,7 @@ mod tests {
                     is_eligible,
                     is_full,
                     is_log_failing,
+                    is_low_on_space: bits & 4_096 != 0,
                     repair: RepairStatus {
                         is_unrepaired: bits & 32 != 0,
                         is_partly_repaired: bits & 64 != 0,
@@ -444,7 +451,13 @@ mod tests {
                 let none = Epoch(0);
                 let repair =
                     RepairStatus { has_remote_parts: false, has_hints: false, ..status.repair };
-                let earlier = StatusMessage { repair, applied_epoch: none, fenced: none, ..status };
+                let earlier = StatusMessage {
+                    repair,
+                    applied_epoch: none,
+                    fenced: none,
+                    is_low_on_space: false,
+                    ..status
+                };
                 assert_eq!(StatusMessage::decode(&status.encode()[..6]), earlier);
                 let before = StatusMessage {
                     is_log_failing: false,

@@ -87,7 +87,7 @@ pub struct Cluster {
     /// Whether this node yields to others because it is full at a lower `maxmemory` than theirs.
     pub(super) is_undersized: AtomicBool,
     /// Whether it has lately restored so many values that others should coordinate.
-    pub(super) has_much_damage: AtomicBool,
+    pub(crate) has_much_damage: AtomicBool,
     /// Whether it is about to drop unreadable keys, and to recover their vnodes.
     pub(super) is_dropping_keys: AtomicBool,
     pub(super) histories: HistoryCheck,

@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering;
 
 use kvorum_base::time::UnixMs;
 use kvorum_storage::compaction::snapshot::snapshot_group_log;
-use kvorum_storage::load::recover;
+use kvorum_storage::load::deferred::replay_deferred;
+use kvorum_storage::load::{RecoveryReport, recover};
 use kvorum_storage::node_state::LastShutdown;
 
 use super::Engine;
@@ -89,16 +90,20 @@ impl Engine {
         accepts_damage: bool,
     ) -> io::Result<()> {
         let log = self.log.as_ref().expect("a group has a WAL");
-        let report = recover(log, &self.store, last_shutdown, &self.progress)?;
-        if let Some(damage) = report.corruptions.first().filter(|_| !accepts_damage) {
-            return Err(io::Error::new(ErrorKind::InvalidData, damage.to_string()));
-        }
+        let check = |report: &RecoveryReport| {
+            let damage = report.corruptions.first().filter(|_| !accepts_damage);
+            damage.map_or(Ok(()), |it| Err(io::Error::new(ErrorKind::InvalidData, it.to_string())))
+        };
+        let mut report = recover(log, &self.store, last_shutdown, &self.progress)?;
+        check(&report)?;
         // It holds a weak reference, so that a store that is reloaded can be freed.
         let store = Arc::downgrade(&self.store);
         log.set_ceiling_source(move || {
             store.upgrade().map(|store| store.ceiling()).unwrap_or_default()
         });
         log.start(report.hlc_max)?;
+        replay_deferred(log, &self.store, &mut report)?;
+        check(&report)?;
         self.store.finish_replay();
         self.store.spill_if_needed(UnixMs(0));
         self.loading.store(false, Ordering::Release);

@@ -26,7 +26,8 @@ use kvorum_runtime::time::{Instant, sleep};
 use kvorum_runtime::{error, info, warn};
 use kvorum_storage::compaction::snapshot::replace_snapshot;
 use kvorum_storage::compaction::{CompactionHandle, Compactor, compaction_loop};
-use kvorum_storage::load::recover;
+use kvorum_storage::load::deferred::replay_deferred;
+use kvorum_storage::load::{RecoveryReport, recover};
 use kvorum_storage::log::{LogError, bounds};
 use kvorum_storage::store::overflow::fetch::fetch_buckets;
 use kvorum_storage::store::spill_backlog::SpillBacklog;
@@ -152,25 +153,11 @@ impl Engine {
             bounds::require_all_lanes(log);
         }
         let was_complete = self.node_state.is_complete();
-        let report = recover(log, &self.store, past, &self.progress)?;
-        if !report.damaged.is_empty() {
-            // First, because the start of the log takes its segments as they are.
-            self.node_state.record_damaged_vnodes(&report.damaged)?;
-        }
-        for damage in &report.corruptions {
-            self.node_state.damaged_files.record(format!("log/{}", damage.segment_path()));
-            // A single node keeps the evidence for its operator.
-            if !damage.is_absence() && !self.store.is_single_node() {
-                self.store.damage.record_segment(damage.lane.into(), damage.segment);
-            }
-        }
+        let mut report = recover(log, &self.store, past, &self.progress)?;
+        // First, because the start of the log takes its segments as they are.
+        self.record_damage(&report)?;
         for cut in &report.torn_tails {
             warn!("truncated a torn tail of the WAL: {cut}");
-        }
-        let keys: usize = self.vnodes().map(|vnode| self.store.counts(vnode).live).sum();
-        if report.bytes > 0 {
-            let (megabytes, seconds) = (report.bytes / 1_000_000, report.seconds);
-            info!("recovered {keys} keys from {megabytes} MB of log in {seconds:.1} s");
         }
         let store = self.store.clone();
         log.set_ceiling_source(move || store.ceiling());
@@ -186,6 +173,13 @@ impl Engine {
         });
         log.start(report.hlc_max)?;
         self.node_state.log_owner.mark(log);
+        replay_deferred(log, &self.store, &mut report)?;
+        self.record_damage(&report)?;
+        let keys: usize = self.vnodes().map(|vnode| self.store.counts(vnode).live).sum();
+        if report.bytes > 0 {
+            let (megabytes, seconds) = (report.bytes / 1_000_000, report.seconds);
+            info!("recovered {keys} keys from {megabytes} MB of log in {seconds:.1} s");
+        }
         if !had_bounds
             && bounds::are_recorded(log)
             && let Err(error) = self.node_state.record_bounds()
@@ -222,6 +216,20 @@ impl Engine {
         // Only now, because compaction may remove the evidence of the damage.
         self.begin_compaction()?;
         Ok(losses)
+    }
+
+    fn record_damage(&self, report: &RecoveryReport) -> io::Result<()> {
+        if !report.damaged.is_empty() {
+            self.node_state.record_damaged_vnodes(&report.damaged)?;
+        }
+        for damage in &report.corruptions {
+            self.node_state.damaged_files.record(format!("log/{}", damage.segment_path()));
+            // A single node keeps the evidence for its operator.
+            if !damage.is_absence() && !self.store.is_single_node() {
+                self.store.damage.record_segment(damage.lane.into(), damage.segment);
+            }
+        }
+        Ok(())
     }
 
     /// Shuts the engine down with all writes durable. Returns `false` if it was never started.

@@ -111,6 +111,8 @@ pub struct PersistenceStats {
     pub syncs_delayed: u64,
     /// Bytes of all segments.
     pub log_bytes: u64,
+    /// Bytes that the page files take on the disk.
+    pub page_file_bytes: u64,
     /// Bytes of live records in them.
     pub live_bytes: u64,
     /// Number of segments.
@@ -130,13 +132,18 @@ pub enum WriteError {
     Oom,
     /// The data has reached `maxdisk`, and nothing can be evicted.
     DiskLimit,
+    /// The disks have only [their reserve](kvorum_storage::log::space_reserve) left.
+    DiskReserve,
     /// The WAL is not writable, with the reason.
     Misconf(String),
 }
 
+/// The system's text for a full disk.
+const NO_SPACE: &str = "No space left on device";
+
 impl WriteError {
     /// The flag of the commands that it rejects.
-    pub(super) const fn rejected_flag(&self) -> Flag {
+    pub(crate) const fn rejected_flag(&self) -> Flag {
         if matches!(self, WriteError::Misconf(_)) { Flag::Write } else { Flag::Denyoom }
     }
 }
@@ -150,6 +157,7 @@ impl fmt::Display for WriteError {
             WriteError::DiskLimit => {
                 f.write_str("OOM command not allowed when used disk space > 'maxdisk'.")
             }
+            WriteError::DiskReserve => WriteError::Misconf(NO_SPACE.to_owned()).fmt(f),
             WriteError::Misconf(why) => write!(f, "MISCONF Errors writing to the AOF file: {why}"),
         }
     }
@@ -168,8 +176,8 @@ pub struct Engine {
     pub scrubber: Scrubber,
     /// While the WAL is not writable, replicated writes are not stored.
     pub(super) log_outages: LogOutages,
-    /// Whether its `linear` group could commit only with a follower whose disk is full.
-    pub(super) needs_full_follower: AtomicBool,
+    /// Whether a write would need a disk that has only its reserve left.
+    pub(super) needs_full_disk: AtomicBool,
     /// Whether the node's data is close to a limit at which keys are evicted.
     pub(super) is_near_eviction: AtomicBool,
     /// Whether the end of a data loss is being persisted.
@@ -220,7 +228,7 @@ impl Engine {
             damage_found: Arc::default(),
             scrubber: Scrubber::default(),
             log_outages: LogOutages::default(),
-            needs_full_follower: AtomicBool::new(false),
+            needs_full_disk: AtomicBool::new(false),
             is_near_eviction: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),
@@ -305,6 +313,7 @@ impl Engine {
             all.syncs += group.syncs;
             all.syncs_delayed += group.syncs_delayed;
             all.log_bytes += group.log_bytes;
+            all.page_file_bytes += group.page_file_bytes;
             all.live_bytes += group.live_bytes;
             all.segments += group.segments;
         }
@@ -323,7 +332,9 @@ impl Engine {
         PersistenceStats {
             loading,
             fsync: log.fsync(),
-            last_write_error: health.write_error,
+            last_write_error: health
+                .write_error
+                .or_else(|| self.has_only_reserve().then(|| NO_SPACE.to_owned())),
             last_sync_error: health.sync_error,
             compaction_error: self.maintenance.compaction().status().blocked_reason(),
             pending_bytes: health.pending_bytes,
@@ -331,6 +342,7 @@ impl Engine {
             syncs: u64::from(health.unsynced_bytes > 0 && log.fsync() == FsyncPolicy::Always),
             syncs_delayed: health.delayed_syncs,
             log_bytes: lanes.map(|lane| log.lane_bytes(lane)).sum(),
+            page_file_bytes: self.store.page_file_size(),
             live_bytes: self.store.stored(|_| true),
             segments: (sealed + log.lanes()) as u64,
             lanes: log.lanes() as u64,
@@ -425,7 +437,7 @@ impl Engine {
     pub(super) fn count_write_error(&self, error: &WriteError) {
         match error {
             WriteError::Oom | WriteError::DiskLimit => self.metrics.oom.bump(),
-            WriteError::Misconf(_) => self.metrics.misconf.bump(),
+            WriteError::DiskReserve | WriteError::Misconf(_) => self.metrics.misconf.bump(),
         }
     }
 
@@ -444,15 +456,23 @@ impl Engine {
     #[inline(never)] // One copy for several hot callers.
     pub(super) fn capacity_error(&self, now: UnixMs) -> Option<WriteError> {
         match self.store.has_capacity(now) {
+            _ if self.has_only_reserve() => Some(WriteError::DiskReserve),
             true => self.store.is_disk_limit_reached().then_some(WriteError::DiskLimit),
             false => Some(WriteError::Oom),
         }
     }
 
+    /// Whether the disks that a write needs have space only for deletes.
+    #[inline]
+    fn has_only_reserve(&self) -> bool {
+        self.needs_full_disk.load(Ordering::Relaxed)
+            || self.log.as_ref().is_some_and(|log| log.has_fault() && log.has_space_for_deletes())
+    }
+
     /// The error for a write of `size` bytes that the disk has no space for.
     pub(super) fn space_error(&self, vnode: VnodeId, size: usize) -> Option<WriteError> {
         let lacks_space = !self.store.has_space_for(vnode, size);
-        lacks_space.then(|| WriteError::Misconf("No space left on device".to_owned()))
+        lacks_space.then(|| WriteError::Misconf(NO_SPACE.to_owned()))
     }
 
     /// Why the WAL is not writable, if it is not.
@@ -460,11 +480,11 @@ impl Engine {
         self.log.as_ref()?.write_error()
     }
 
-    /// Why the disks that a write needs cannot take it, if they cannot.
+    /// Why the WAL takes no write at all, if it does not. A replica that cannot keep up with its peers
+    /// takes no delete either.
     pub(super) fn disk_error(&self) -> Option<String> {
-        let is_remote = self.needs_full_follower.load(Ordering::Relaxed);
-        let remote = || "the disks of too many other replicas are full or failing".to_owned();
-        self.log_error().or_else(|| is_remote.then(remote))
+        let log = self.log.as_ref()?;
+        log.write_error().filter(|_| !(self.store.is_single_node() && log.has_space_for_deletes()))
     }
 
     /// Waits until all writes so far are durable, also the groups'. Returns whether that succeeded.

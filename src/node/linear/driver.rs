@@ -62,6 +62,9 @@ pub(super) const TICK_MS: u64 = 50;
 /// Compaction looks at the WAL of an active group when it has grown by so many bytes, and at this
 /// interval.
 const COMPACTION_CHECK_BYTES: u64 = 1 << 20;
+
+/// Interval in which a leader checks which replicas should lead.
+const RANKS_CHECK_MS: u64 = 1_000;
 const COMPACTION_CHECK_MS: u64 = 500;
 
 /// A group is idle once it has been quiet for this long, which leaves time to spread the commit
@@ -163,6 +166,7 @@ struct GroupDriver {
     progress: (u64, u64),
     route: GroupRoute,
     next_tick_at: MonotonicMs,
+    next_ranks_at: MonotonicMs,
     /// When something last happened, other than a heartbeat.
     active_at: MonotonicMs,
     /// The time and the end of the WAL at which compaction is woken next.
@@ -208,6 +212,7 @@ pub(super) async fn drive_group(
         progress: (0, 0),
         route: group.route(),
         next_tick_at: MonotonicMs(0),
+        next_ranks_at: MonotonicMs(0),
         active_at: MonotonicMs(0),
         compaction_due: (MonotonicMs(0), 0),
         batch: node.batch(),
@@ -422,7 +427,19 @@ impl GroupDriver {
         let members = topology.members().iter().map(|member| member.node).collect();
         self.replica.set_plan(members, topology.planned_replicas(&group.spec));
         self.replica.set_barred(topology.barred_members(&group.spec));
-        self.replica.set_leader_ranks(topology.leader_ranks(&group.spec));
+        self.update_ranks();
+    }
+
+    /// A replica with much damage has no rank. Its peers see it as far behind.
+    fn update_ranks(&mut self) {
+        let StoreLoader { node, group, .. } = &self.handle.loader;
+        let (cluster, mut ranks) =
+            (&node.cluster, node.cluster.topology().leader_ranks(&group.spec));
+        ranks.retain(|&node, _| match cluster.routes.index(node) {
+            Some(_) if node == cluster.id() => !cluster.has_much_damage.load(Ordering::Acquire),
+            peer => peer.is_none_or(|peer| !cluster.is_far_behind(peer)),
+        });
+        self.replica.set_leader_ranks(ranks);
     }
 
     /// What checks a segment before it is sent; `None` while the WAL is known to be damaged.
@@ -479,6 +496,10 @@ impl GroupDriver {
     }
 
     fn tick(&mut self, now: (MonotonicMs, UnixMs)) {
+        if self.route == GroupRoute::Serve && now.0 >= self.next_ranks_at {
+            self.next_ranks_at = now.0.next_tick(RANKS_CHECK_MS);
+            self.update_ranks();
+        }
         let (store, node) = (self.store.as_ref(), &self.handle.loader.node.engine);
         let is_retaining = self.replica.retained_position().is_some();
         if is_retaining && store.is_some_and(|store| store.is_too_large(node)) {
@@ -671,8 +692,8 @@ impl GroupDriver {
         let route = self.replica.route(now);
         if let Some(store) = &self.store {
             store.gate.clock_offset.store(self.replica.clock_offset(), Ordering::SeqCst);
-            let is_needed = self.replica.needs_full_follower(now);
-            store.scheduler.engine.needs_full_follower.store(is_needed, Ordering::Relaxed);
+            let is_needed = store.log.is_low_on_space() || self.replica.needs_full_follower(now);
+            store.scheduler.engine.needs_full_disk.store(is_needed, Ordering::Relaxed);
             store.log.set_retained_position(self.replica.retained_position());
             store.log.set_stable_position(self.replica.stable_position());
         }

@@ -24,6 +24,8 @@ use kvorum_raft::log::Term;
 use kvorum_runtime::{error, info, warn};
 use kvorum_storage::load::{UNREADABLE_BASE, remove_torn_tail};
 use kvorum_storage::log::disk::local_disk;
+use kvorum_storage::log::parity::repair_log;
+use kvorum_storage::log::segment::lane_dir;
 use kvorum_storage::log::{self, Log, LogLayout};
 use kvorum_storage::node_state::{GROUPS_DIR, LastShutdown};
 use kvorum_storage::store::Store;
@@ -61,6 +63,7 @@ pub(super) struct GroupStore {
 impl GroupStore {
     pub(super) fn disk_health(&self) -> DiskHealth {
         match self.log.write_error() {
+            None if self.log.is_low_on_space() => DiskHealth::Full,
             None => DiskHealth::Writable,
             Some(_) if self.log.has_failed_write() => DiskHealth::Failing,
             Some(_) => DiskHealth::Full,
@@ -152,17 +155,20 @@ pub(super) struct StoreLoader {
 }
 
 impl StoreLoader {
-    fn open_log(&self, dir: PathBuf) -> io::Result<Arc<Log>> {
-        // Copies of it go to other nodes, so the layout must not depend on this one.
-        let layout = LogLayout {
+    /// Copies of the WAL go to other nodes, so this must not depend on the node.
+    fn layout(&self) -> LogLayout {
+        LogLayout {
             vnodes: self.options.topology.main_vnodes(),
             lanes: 1,
             cluster: self.group.spec.id.0,
-        };
+        }
+    }
+
+    fn open_log(&self, dir: PathBuf) -> io::Result<Arc<Log>> {
         // The driver asks for earlier fsyncs itself.
         let options =
             log::Options { segment_size: self.options.segment_size, fsync: FsyncPolicy::Everysec };
-        let log = Log::open(local_disk(), dir, layout, options)?;
+        let log = Log::open(local_disk(), dir, self.layout(), options)?;
         log.enable_entries();
         Ok(log)
     }
@@ -203,8 +209,8 @@ impl StoreLoader {
             self.files.record_log();
             let loaded = match effect {
                 Effect::Reload(_) if lacks_value => Err(corrupt("a value is damaged")),
-                Effect::Reload(keep) => self.load(*keep),
-                _ => self.load(Keep::All),
+                Effect::Reload(keep) => self.load_or_repair(*keep),
+                _ => self.load_or_repair(Keep::All),
             };
             match loaded {
                 Err(why)
@@ -239,6 +245,22 @@ impl StoreLoader {
         log.seal_entry(&encode(seal), 0);
         log.close().map_err(io::Error::other)?;
         self.files.commit_copy()
+    }
+
+    fn load_or_repair(&self, keep: Keep) -> io::Result<(LoadedLane, Option<GroupStore>)> {
+        let why = match self.load(keep) {
+            Err(why) if why.kind() == ErrorKind::InvalidData => why,
+            loaded => return loaded,
+        };
+        let (group, node) = (self.group.spec.id.0, &self.node);
+        let repaired = repair_log(&*local_disk(), &self.files.log_dir(), self.layout())?;
+        for name in &repaired {
+            let path = format!("{GROUPS_DIR}/{group}/log/{}/{name}", lane_dir(0));
+            error!(path, "a file was damaged; its bad blocks are rebuilt from its parity");
+            node.metrics.damage_found.bump();
+            node.engine.node_state.damaged_files.record(path);
+        }
+        if repaired.is_empty() { Err(why) } else { self.load(keep) }
     }
 
     fn load(&self, keep: Keep) -> io::Result<(LoadedLane, Option<GroupStore>)> {

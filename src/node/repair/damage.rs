@@ -13,9 +13,11 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::time::{Instant, timeout};
 use kvorum_runtime::{debug, error, info, warn};
+use kvorum_storage::store::page_file;
 
 use super::RepairService;
 use crate::cluster::capabilities::Capability;
+use crate::common::clock;
 use crate::engine::Engine;
 use crate::engine::data_loss::DataLoss;
 
@@ -25,7 +27,7 @@ const SEARCHES_MAX: usize = 16;
 /// When a key is asked for again.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node that has restored this many keys within that time lets others coordinate.
+/// A node that has repaired this many keys or pages within that time lets others coordinate.
 const MUCH_DAMAGE_KEYS: usize = 256;
 const MUCH_DAMAGE_TIME: Duration = Duration::from_secs(600);
 
@@ -46,6 +48,8 @@ struct Search {
 impl RepairService {
     /// Repairs damage as it is found, forever.
     pub(crate) async fn damage_loop(self: Arc<Self>) {
+        let repair = self.clone();
+        let _ = spawn_blocking(move || repair.report_lost_pages()).await;
         loop {
             let repair = self.clone();
             let lost = spawn_blocking(move || repair.poll_damage()).await.unwrap_or_default();
@@ -58,6 +62,17 @@ impl RepairService {
                 false => woken.await,
             }
             self.update_much_damage();
+        }
+    }
+
+    /// Counts it as much damage if this process has replaced one that had lost a page.
+    fn report_lost_pages(&self) {
+        let node_state = &self.engine.node_state;
+        let age_ms = clock::now().0.abs_diff(node_state.last_lost_page().0);
+        if Duration::from_millis(age_ms) < MUCH_DAMAGE_TIME {
+            self.metrics.damage_found.bump();
+            node_state.damaged_files.record(format!("log/{}", page_file::NAME));
+            (0..MUCH_DAMAGE_KEYS).for_each(|_| self.record_repair());
         }
     }
 
@@ -82,11 +97,12 @@ impl RepairService {
         let dir = log.dir().strip_prefix(node_state.dir()).unwrap_or(log.dir());
         for file in engine.store.damage.take_unreported() {
             let path = dir.join(file).display().to_string();
-            error!(path, "a file is damaged; writing its records again");
+            error!(path, "a file is damaged; writing its content again");
             self.metrics.damage_found.bump();
             node_state.damaged_files.record(path);
             engine.wake_compaction();
         }
+        (0..engine.store.damage.take_repaired_pages()).for_each(|_| self.record_repair());
     }
 
     fn poll_key(
@@ -199,6 +215,10 @@ impl RepairService {
 
     fn record_repaired_key(&self) {
         self.metrics.keys_restored.bump();
+        self.record_repair();
+    }
+
+    fn record_repair(&self) {
         let mut times = self.damage.repaired_at.lock();
         if times.len() == MUCH_DAMAGE_KEYS {
             times.pop_front();

@@ -516,6 +516,7 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
     text.field("aof_pending_bio_fsync", log.syncs);
     text.field("aof_delayed_fsync", log.syncs_delayed);
     let fsync = node.cluster.topology().contract().linear_fsync().unwrap_or(log.fsync);
+    text.field("page_file_size", log.page_file_bytes);
     text.field("log_fsync", fsync.name());
     text.field("log_lanes", log.lanes);
     text.field("log_segments", log.segments);

@@ -143,6 +143,11 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
     set.gauge("disk_used_bytes", "Disk space that counts against the limit.", disk.used);
     set.gauge("disk_limit_bytes", "maxdisk, or else the size of the disk.", disk.limit);
     let log = engine.persistence();
+    set.gauge(
+        "page_file_bytes",
+        "Size of the page files, which have no name.",
+        log.page_file_bytes,
+    );
     set.gauge("log_bytes", "Size of the write-ahead log.", log.log_bytes);
     set.gauge("log_live_bytes", "The part of the log that is still needed.", log.live_bytes);
     set.gauge("log_unsynced_bytes", "The part of the log that awaits fsync.", log.unsynced_bytes);

@@ -286,6 +286,28 @@ impl Testbed {
         self.hosts[&id].disk.paths()
     }
 
+    /// Unlike the fault test's, it also loses sectors, and reaches the page files.
+    pub(crate) fn damage(&self, id: usize, rng: &mut Rng) -> String {
+        let (disk, flips) = (&self.hosts[&id].disk, rng.bool());
+        if rng.u8(..3) == 0 {
+            let count = disk.damage_pages(flips, |bytes| vec![rng.usize(..bytes.len())]);
+            return format!("{count} page files");
+        }
+        let is_of_log =
+            |path: &PathBuf| path.extension().is_some_and(|it| it == "seg" || it == "hint");
+        let logs = self.files(id).into_iter().filter(is_of_log);
+        let logs = logs.filter_map(|path| Some((disk.bytes(&path)?.len() as u64, path)));
+        let Some((len, path)) = rng.choice(Vec::from_iter(logs.filter(|it| it.0 > 0))) else {
+            return "it has no log".to_owned();
+        };
+        let at = rng.u64(..len);
+        match flips {
+            true => disk.flip(&path, 8 * at + rng.u64(..8)),
+            false => disk.lose_sector(&path, at),
+        }
+        format!("{} at {at} of {len}, flips: {flips}", path.display())
+    }
+
     pub(crate) fn allocated_bytes(&self, id: usize) -> u64 {
         self.hosts[&id].disk.space(&self.data_dir(id)).expect("the disk is on").used
     }

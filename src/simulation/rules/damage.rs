@@ -5,24 +5,15 @@ use std::time::Duration;
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options};
+use crate::support::cluster::Cluster;
 use crate::support::hosts::Damage;
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{EVENTUAL, QUORUM, WITHIN, await_equal, random_text, run, settle, start, try_run};
+use super::{LEVELS, Level, WITHIN, await_equal, random_text, run, settle, try_run};
 
 const KEYS: usize = 400;
 const COLD: &str = "--maxmemory 200kb --segment-size 1mb";
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Level {
-    Eventual,
-    Quorum,
-    Linear,
-}
-
-const LEVELS: [Level; 3] = [Level::Eventual, Level::Quorum, Level::Linear];
 
 /// A cluster with strings at even numbers and hashes at odd ones, and their values.
 struct Data {
@@ -33,15 +24,7 @@ struct Data {
 
 impl Data {
     fn new(nodes: usize, level: Level, args: &str) -> Data {
-        let cluster = match level {
-            Level::Eventual if nodes == 1 => start(1, (1, 1, 1), args),
-            Level::Eventual => start(nodes, EVENTUAL, args),
-            Level::Quorum => start(nodes, QUORUM, args),
-            Level::Linear => {
-                let args = format!("--level linear --vnodes 8 {args}");
-                Cluster::with(Options::new(nodes, 3, 2, 2).together().args(&args))
-            }
-        };
+        let cluster = level.start(nodes, args);
         let values = Vec::from_iter((0..KEYS).map(|_| random_text(4_000)));
         for (nth, value) in values.iter().enumerate() {
             let write = [format!("SET key:{nth}"), format!("HSET key:{nth} field")];
@@ -60,9 +43,7 @@ impl Data {
     }
 
     fn coordinator(&self) -> usize {
-        let leads =
-            |&node: &usize| run(&self.cluster, node, "INFO linear").text().contains("role=leader");
-        if self.level == Level::Linear { (1..=3).find(leads).expect("a leader") } else { 1 }
+        self.level.coordinator(&self.cluster, 3)
     }
 
     fn assert_readable(&self) {
@@ -86,6 +67,8 @@ impl Data {
         settle();
         let output = self.scrub();
         assert!(output.contains("damaged files: 0"), "{output}");
+        let (_, status) = self.cluster.tool(1, &["status"]);
+        assert!(status.contains("oldest scrub: n"), "{status}");
         if self.level != Level::Linear {
             await_equal(&self.cluster);
         }
@@ -172,6 +155,36 @@ fn damage_anywhere_in_the_log_of_one_node_is_repaired() {
 }
 
 #[test]
+fn damage_in_any_other_file_of_one_node_is_repaired() {
+    simulate(|| {
+        for level in LEVELS {
+            let mut data = Data::new(3, level, COLD);
+            run(&data.cluster, 1, "ACL SETUSER reader");
+            let node = fastrand::usize(1..=3);
+            settle();
+            for path in data.cluster.metadata_files(node) {
+                let is_running = fastrand::bool();
+                if is_running {
+                    data.cluster.damage_file(node, &path, any_damage());
+                    data.cluster.kill(node);
+                } else {
+                    assert!(data.cluster.terminate(node).success());
+                    data.cluster.damage_file(node, &path, any_damage());
+                }
+                data.cluster.restart(node);
+                data.cluster.await_settled();
+                assert!(run(&data.cluster, node, &Data::read(1)) == Value::bulk(&data.values[1]));
+                until(&format!("{level:?}, {path:?}: the users are back"), WITHIN, || {
+                    let users = try_run(&data.cluster, node, "ACL USERS").text();
+                    if users.contains("reader") { Ok(()) } else { Err(users) }
+                });
+            }
+            data.assert_repaired();
+        }
+    });
+}
+
+#[test]
 fn damage_at_different_places_on_all_nodes_loses_nothing() {
     simulate(|| {
         for level in LEVELS {
@@ -181,6 +194,19 @@ fn damage_at_different_places_on_all_nodes_loses_nothing() {
             }
             let output = data.scrub();
             assert!(!output.contains("keys restored: 0"), "{output}");
+            data.assert_repaired();
+        }
+    });
+}
+
+#[test]
+fn damage_at_different_places_on_all_stopped_nodes_loses_nothing() {
+    simulate(|| {
+        for level in LEVELS {
+            let mut data = Data::new(3, level, [COLD, "--segment-size 1mb"][fastrand::usize(..2)]);
+            (1..=3).for_each(|node| assert!(data.cluster.terminate(node).success()));
+            (0..12).for_each(|nth| data.damage_value(nth % 3 + 1, 5 * nth, any_damage()));
+            (1..=3).for_each(|node| data.cluster.launch(node));
             data.assert_repaired();
         }
     });

@@ -152,10 +152,16 @@ fn peer_that_has_returned_is_awaited_again_after_a_power_cut() {
 
 /// Fills the disk of `full` with writes through `writer`, until it notices.
 pub(super) fn fill_disk(cluster: &Cluster, full: usize, writer: usize) {
-    cluster.set_disk_full(full, true);
     let value = (0..100).map(|_| fastrand::u128(..).to_string()).collect::<String>();
+    run_each(cluster, writer, 0..8, &format!("KV.QUORUM W 1 SET filler:# {value}"));
+    cluster.set_disk_full(full, true);
     let has_failed = |nth: usize| {
-        try_run(cluster, writer, &format!("KV.QUORUM W 1 SET filler:{} {value}", nth % 8));
+        // It logs the value again, and may use the reserve.
+        try_run(
+            cluster,
+            writer,
+            &format!("KV.QUORUM W 1 EXPIRE filler:{} {}", nth % 8, 100_000 + nth),
+        );
         cluster.log_text(full).contains("WAL is not writable; rejecting")
     };
     assert!((0..10_000).any(has_failed), "n{full} still writes");
@@ -401,8 +407,9 @@ fn scripts_and_reads_across_shards_continue_on_a_full_disk() {
             let eval = |name| {
                 try_run(cluster, 1, &format!("EVAL return(redis.call('{name}',KEYS[1])) 1 k:{{a}}"))
             };
-            assert_eq!(eval("del").error_code(), Some("MISCONF"), "{level}");
+            assert_eq!(eval("incr").error_code(), Some("MISCONF"), "{level}");
             assert_eq!(eval("get"), Value::bulk("1"), "{level}");
+            assert_eq!(eval("del"), Value::Integer(1), "{level}");
         }
     });
 }

@@ -180,3 +180,20 @@ fn node_with_keys_on_disk_deletes_no_key_whose_ttl_another_has_extended() {
         }
     });
 }
+
+#[test]
+fn coordinator_that_cannot_write_its_page_file_evicts_no_key() {
+    simulate(|| {
+        let cluster =
+            start(3, EVENTUAL, "--maxmemory 1mb --maxdisk 200mb --maxmemory-policy allkeys-lru");
+        cluster.fail_page_writes(1);
+        let write = |batch: &usize| {
+            let pairs = String::from_iter((0..50).map(|nth| format!(" {batch}:{nth:0200} 1")));
+            try_run(&cluster, 1, &format!("MSET{pairs}")) == Value::ok()
+        };
+        let written = 50 * (0..200).filter(write).count() as i64;
+        settle();
+        assert!(cluster.log_text(1).contains("cannot move keys to the page file"));
+        assert_eq!(run(&cluster, 2, "DBSIZE"), Value::Integer(written));
+    });
+}

@@ -6,6 +6,7 @@
 mod blocking_pops;
 mod clocks;
 mod damage;
+mod damaged_pages;
 mod data_loss;
 mod differing_settings;
 mod disk_stalls;
@@ -13,10 +14,12 @@ mod early_replies;
 mod expiry_deletes;
 mod failover;
 mod foreign_directories;
+mod full_disks;
 mod hints;
 mod keys_on_disk;
 mod large_txns;
 mod lost_files;
+mod lowered_memory;
 mod memory_limits;
 mod multi_key;
 mod names;
@@ -60,6 +63,46 @@ fn start(nodes: usize, (n, r, w): (usize, usize, usize), args: &str) -> Cluster 
     let args = format!("--vnodes {VNODES} {common} {args}");
     Cluster::with(Options::new(nodes, n, r, w).together().args(&args))
 }
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Level {
+    Eventual,
+    Quorum,
+    Linear,
+}
+
+const LEVELS: [Level; 3] = [Level::Eventual, Level::Quorum, Level::Linear];
+
+impl Level {
+    /// One node or three, with all keys at this level.
+    fn start(self, nodes: usize, args: &str) -> Cluster {
+        match self {
+            Level::Linear => {
+                let (args, half) =
+                    (format!("--level linear --vnodes {VNODES} {args}"), nodes / 2 + 1);
+                Cluster::with(Options::new(nodes, nodes, half, half).together().args(&args))
+            }
+            _ if nodes == 1 => start(1, (1, 1, 1), args),
+            Level::Eventual => start(nodes, EVENTUAL, args),
+            Level::Quorum => start(nodes, QUORUM, args),
+        }
+    }
+
+    fn coordinator(self, cluster: &Cluster, nodes: usize) -> usize {
+        let leads =
+            |&node: &usize| run(cluster, node, "INFO linear").text().contains("role=leader");
+        if self == Level::Linear { (1..=nodes).find(leads).expect("a leader") } else { 1 }
+    }
+}
+
+/// Each level on three nodes, and both kinds of log on one.
+const SETUPS: [(usize, Level); 5] = [
+    (1, Level::Eventual),
+    (1, Level::Linear),
+    (3, Level::Eventual),
+    (3, Level::Quorum),
+    (3, Level::Linear),
+];
 
 /// Two initial members, and the node that has joined them. Further starts keep its `--join`.
 fn start_with_joiner() -> (Cluster, usize) {

@@ -184,6 +184,10 @@ impl Cluster {
         self.disk(node).fail_reads(are_failing);
     }
 
+    pub(crate) fn fail_page_writes(&self, node: usize) {
+        self.disk(node).fail_page_writes(true);
+    }
+
     /// A snapshot of the whole file system, which the node cannot tell from the original.
     pub(crate) fn back_up(&self, node: usize) -> Backup {
         Backup(self.disk(node).fork())
@@ -263,12 +267,35 @@ impl Cluster {
             |path: &PathBuf| path.extension().is_some_and(|it| it == "seg" || it == "hint");
         let files = disk.paths().into_iter().filter(is_of_log);
         let files = files.filter_map(|path| Some((disk.bytes(&path)?.len(), path)));
-        // A short file whose blocks all fail looks like a failed disk.
         let (len, path) =
-            fastrand::choice(Vec::from_iter(files.filter(|it| it.0 > 16 << 10))).expect("a log");
-        let near = fastrand::usize(..100);
+            fastrand::choice(Vec::from_iter(files.filter(|it| it.0 > 0))).expect("a log");
+        let near = fastrand::usize(..len.min(100));
         let places = [near, len - 1 - near, fastrand::usize(..len), fastrand::usize(..len)];
         self.damage(node, &path, places[fastrand::usize(..4)], damage);
+    }
+
+    /// Damages the page files at every so many bytes.
+    pub(crate) fn damage_pages(&self, node: usize, step: usize, damage: Damage) {
+        let (flips, first) = (matches!(damage, Damage::FlippedBit), fastrand::usize(..step));
+        let places = |bytes: &[u8]| (first..bytes.len()).step_by(step).collect();
+        assert!(self.disk(node).damage_pages(flips, places) > 0, "n{node} has too few pages");
+    }
+
+    /// The files of a data directory that are not empty, other than segments and key files.
+    pub(crate) fn metadata_files(&self, node: usize) -> Vec<PathBuf> {
+        let is_of_log =
+            |path: &PathBuf| path.extension().is_some_and(|it| it == "seg" || it == "hint");
+        let has_bytes =
+            |path: &PathBuf| self.disk(node).bytes(path).is_some_and(|it| !it.is_empty());
+        self.disk(node).paths().into_iter().filter(|it| !is_of_log(it) && has_bytes(it)).collect()
+    }
+
+    /// Damages a random place of a file.
+    pub(crate) fn damage_file(&self, node: usize, path: &Path, damage: Damage) {
+        let len = self.disk(node).bytes(path).map_or(0, |bytes| bytes.len());
+        if len > 0 {
+            self.damage(node, path, fastrand::usize(..len), damage);
+        }
     }
 
     /// The names of the WAL segments below a directory of the data directory.

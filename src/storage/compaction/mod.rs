@@ -63,6 +63,7 @@ use super::log::compaction_policy::{
     LaneBytes, RATE_MIN, lane_size_min, limits_within, segment_size,
 };
 use super::log::disk::remove_if_exists;
+use super::log::parity::{ParityWriter, parity_file_name};
 use super::log::segment::{lane_dir, segment_name, temp_name};
 use super::log::{Log, SegmentInfo};
 use super::store::Store;
@@ -88,6 +89,9 @@ const IDLE_PAUSE: Duration = Duration::from_millis(50);
 /// The same where a write [wakes](CompactionHandle::wake_if_idle) the thread: on an idle node, and
 /// for the log of a group, of which a node may have dozens.
 const LONG_IDLE_PAUSE: Duration = Duration::from_secs(4);
+
+/// A thread that is stopped still extends the parity files by so many steps.
+const LAST_PARITY_STEPS: usize = 256;
 
 // ---- status and control ----
 
@@ -323,6 +327,7 @@ pub struct Compactor {
     lanes: Vec<LaneCompaction>,
     job: Option<CompactionJob>,
     key_files: KeyFileWriter,
+    parity: ParityWriter,
     shrinker: OverflowShrinker,
     requested_at: Option<Instant>,
     /// Maximum segment size, in bytes.
@@ -350,6 +355,7 @@ impl Compactor {
             lanes,
             job: None,
             key_files,
+            parity: ParityWriter::default(),
             shrinker: OverflowShrinker::default(),
             requested_at: None,
             segment_size,
@@ -369,6 +375,9 @@ impl Compactor {
         // A rewrite learns from an empty overflow that keys may have passed its cursor.
         let is_rewriting = matches!(self.job, Some(CompactionJob::Rewrite(_)));
         let has_shrunk = !is_rewriting && self.shrinker.step(&self.store);
+        if self.job.is_none() && self.step_parity() {
+            return CompactionStep::Progress { bytes: 0 };
+        }
         if self.job.is_none() {
             // The first parts of an unfinished state look dead, so they must not be in a job.
             let store = self.store.clone();
@@ -386,6 +395,14 @@ impl Compactor {
             CompactionJob::Scan(walk) => self.continue_scan(walk),
             CompactionJob::Rewrite(rewrite) => self.continue_rewrite(rewrite),
         }
+    }
+
+    /// Extends the parity files of a group's log. Returns whether much is left.
+    fn step_parity(&mut self) -> bool {
+        // They are optional, so they take no reserved space, and a failure is not retried.
+        self.log.has_entries()
+            && !self.log.lacks_space()
+            && self.parity.step(&self.log).unwrap_or(false)
     }
 
     /// The current target rate, in bytes per second.
@@ -729,6 +746,7 @@ impl Compactor {
         let key_file = key_file_name(number);
         remove_if_exists(&**disk, &dir.join(temp_name(&key_file)))?;
         remove_if_exists(&**disk, &dir.join(key_file))?;
+        remove_if_exists(&**disk, &dir.join(parity_file_name(number)))?;
         match self.log.remove(lane, number) {
             // The previous attempt removed the file but did not make the removal durable.
             Err(error) if error.kind() == io::ErrorKind::NotFound => disk.sync_dir(&dir),
@@ -824,4 +842,5 @@ pub fn compaction_loop(mut compactor: Compactor) {
             }
         }
     }
+    (0..LAST_PARITY_STEPS).all(|_| compactor.step_parity());
 }

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use crate::log::Log;
 use crate::log::disk::remove_if_exists;
 use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::log::parity::parity_file_name;
 use crate::log::position::unpack_position;
 use crate::log::segment::RECEIPTS;
 use crate::log::segment::lane_dir;
@@ -113,6 +114,9 @@ impl Log {
                 break;
             }
             remove_if_exists(&**self.disk(), &dir.join(key_file_name(segment.number)))?;
+            if keep == 0 {
+                remove_if_exists(&**self.disk(), &dir.join(parity_file_name(segment.number)))?;
+            }
             match keep {
                 0 => self.remove(0, segment.number)?,
                 _ => self.truncate(0, segment.number, keep)?,

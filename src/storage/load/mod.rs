@@ -19,6 +19,7 @@
 //!
 //! Recovery changes nothing on disk except torn tails, so an interrupted one simply starts over.
 
+pub mod deferred;
 mod entries;
 pub mod inspect;
 pub(crate) mod key_file;
@@ -58,6 +59,7 @@ use super::log::{Log, LogLayout, SegmentInfo};
 use super::node_state::LastShutdown;
 use super::store::Store;
 
+use deferred::DeferredFrames;
 use missing_ends::missing_ends;
 use rebuild::{VnodeShare, expected_keys, rebuild};
 use torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
@@ -201,7 +203,7 @@ impl fmt::Display for TornTail {
 }
 
 /// The result of a recovery.
-#[derive(Clone, PartialEq, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct RecoveryReport {
     /// Number of frames applied.
     pub frames: u64,
@@ -218,6 +220,8 @@ pub struct RecoveryReport {
     pub hlc_max: Hlc,
     /// How long it took.
     pub seconds: f64,
+    /// The frames that are left for [`deferred::replay_deferred`].
+    pub deferred: DeferredFrames,
 }
 
 impl RecoveryReport {
@@ -237,6 +241,7 @@ impl RecoveryReport {
         let room = LISTED_MAX - self.corruptions.len();
         self.corruptions.extend(other.corruptions.into_iter().take(room));
         self.hlc_max = self.hlc_max.max(other.hlc_max);
+        self.deferred.extend(other.deferred);
     }
 }
 
@@ -248,7 +253,7 @@ struct ReplaySegment {
 }
 
 /// Replays `log` into the empty `store`, using all CPUs. Nothing may have been appended to the log
-/// yet.
+/// yet. A store with a memory budget then needs [`deferred::replay_deferred`].
 ///
 /// # Errors
 /// A disk error, or a segment from another cluster, data directory or program version. The store is
@@ -323,7 +328,9 @@ pub(super) fn recover_with_threads(
         parts
     })?;
     parts.into_iter().for_each(|part| report.add(part));
-    store.drop_incomplete_states();
+    if report.deferred.is_empty() {
+        store.drop_incomplete_states();
+    }
     store.fit_tables();
     count_keys(store, layout, progress);
     let seen = (0..vnode_capacity(layout.vnodes)).map(|vnode| store.hlc(VnodeId(vnode)));

@@ -9,6 +9,7 @@
 use std::cell::Cell;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
@@ -18,9 +19,11 @@ use crate::log::segment::lane_dir;
 use crate::store::Store;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
+use kvorum_value::paging::PageStore;
 use kvorum_value::record::decode_key;
 
-use super::key_file::{KeyFile, key_file_name};
+use super::deferred::{FramePayload, check_memory};
+use super::key_file::{KeyFile, RowContent, key_file_name};
 use super::torn_tail::SegmentOutline;
 use super::{
     CorruptRange, Corruption, LaneReader, RecoveryProgress, RecoveryReport, ReplaySegment,
@@ -31,6 +34,9 @@ const BATCH_FRAMES: usize = 32;
 
 /// Longer payloads are not batched, to avoid copying them.
 const BATCHED_SIZE_MAX: usize = 4 << 10;
+
+/// One sweep frees a limited amount, so frames are deferred only after so many in a row.
+const EXCESS_COUNT_MAX: usize = 16;
 
 /// How many segments of a lane are sampled to estimate its key count, and how much of each.
 const SAMPLES: usize = 8;
@@ -68,12 +74,13 @@ pub(super) fn rebuild(
 ) -> io::Result<RecoveryReport> {
     let counter = ProgressCounter { progress, threads: share.count.into(), remainder: 0 };
     let (batch, report) = (ReplayBatch::default(), RecoveryReport::default());
-    let mut rebuild = ReplayWorker { share, store, counter, batch, report };
+    let mut rebuild =
+        ReplayWorker { share, store, counter, batch, report, excess_count: 0, pages: None };
     let from_key_files =
         key_file_segment_count(plan, store.sweep.budget() / usize::from(lane.home.layout.lanes));
     for (index, segment) in plan.iter().enumerate() {
         match (index < from_key_files).then(|| key_file_of(lane, segment)).flatten() {
-            Some(key_file) => rebuild.replay_key_file(segment.outline, &key_file),
+            Some(key_file) => rebuild.replay_key_file(segment.outline, &key_file)?,
             None => rebuild.replay_segment(segment.outline, lane.scan(segment.outline))?,
         }
     }
@@ -170,14 +177,26 @@ struct ReplayWorker<'a> {
     counter: ProgressCounter<'a>,
     batch: ReplayBatch,
     report: RecoveryReport,
+    /// The consecutive sweeps that have left the store beyond its budget.
+    excess_count: usize,
+    /// Where all further frames are [deferred](super::deferred) to.
+    pages: Option<Arc<dyn PageStore>>,
 }
 
 impl ReplayWorker<'_> {
-    fn replay_key_file(&mut self, segment: SegmentOutline, key_file: &KeyFile) {
+    fn replay_key_file(&mut self, segment: SegmentOutline, key_file: &KeyFile) -> io::Result<()> {
         let share = self.share;
         for row in key_file.rows().filter(|row| share.contains(row.vnode)) {
             self.report.frames += 1;
-            if let Err(why) = row.replay(self.store) {
+            if let Some(pages) = &self.pages {
+                let (kind, payload) = match row.content {
+                    RowContent::Frame(kind, payload) => (kind, FramePayload::Read(payload)),
+                    RowContent::Metadata(stub) => {
+                        (FrameKind::State, FramePayload::Unread(stub.payload_len as usize))
+                    }
+                };
+                self.report.deferred.push(pages, (kind, row.vnode, row.position), payload);
+            } else if let Err(why) = row.replay(self.store) {
                 let at = u64::from(row.position.offset);
                 self.report_corruption(
                     segment.number,
@@ -187,10 +206,22 @@ impl ReplayWorker<'_> {
                 );
             }
             if self.report.frames.is_multiple_of(BATCH_FRAMES as u64) {
-                self.store.spill_if_needed(UnixMs(0));
+                self.spill()?;
             }
         }
         self.counter.add(segment.len);
+        Ok(())
+    }
+
+    /// Keeps the store within its budget, or else begins to defer frames.
+    fn spill(&mut self) -> io::Result<()> {
+        self.store.spill_if_needed(UnixMs(0));
+        self.excess_count =
+            if self.store.has_unspilled_excess() { self.excess_count + 1 } else { 0 };
+        if self.excess_count == EXCESS_COUNT_MAX {
+            self.pages = self.store.page_store();
+        }
+        check_memory(self.store)
     }
 
     fn replay_segment(
@@ -207,7 +238,7 @@ impl ReplayWorker<'_> {
                 ScanItem::End => break,
                 ScanItem::Frame { offset, header, payload } => {
                     let position = LogPosition { segment: segment.number, offset };
-                    self.add_frame(position, &header, payload);
+                    self.add_frame(position, &header, payload)?;
                 }
                 ScanItem::Corrupt { range, suspect } => {
                     let lane = suspect == AffectedVnodes::Lane;
@@ -220,24 +251,30 @@ impl ReplayWorker<'_> {
                 before = scan.position();
             }
         }
-        self.flush();
+        self.flush()?;
         self.counter.add(segment.len - before);
         Ok(())
     }
 
-    fn add_frame(&mut self, position: LogPosition, header: &WalFrameHeader, payload: &[u8]) {
+    fn add_frame(
+        &mut self,
+        position: LogPosition,
+        header: &WalFrameHeader,
+        payload: &[u8],
+    ) -> io::Result<()> {
         if payload.len() > BATCHED_SIZE_MAX {
-            self.flush();
+            self.flush()?;
             self.apply(header.kind, header.vnode, position, payload);
-            return self.store.spill_if_needed(UnixMs(0));
+            return self.spill();
         }
         self.batch.push(self.store, position, header, payload);
         if self.batch.frames.len() == BATCH_FRAMES {
-            self.flush();
+            self.flush()?;
         }
+        Ok(())
     }
 
-    fn flush(&mut self) {
+    fn flush(&mut self) -> io::Result<()> {
         let mut batch = std::mem::take(&mut self.batch);
         self.store.prefetch(&batch.keys, true);
         for BatchedFrame { kind, vnode, position, payload } in &batch.frames {
@@ -245,11 +282,15 @@ impl ReplayWorker<'_> {
         }
         batch.clear();
         self.batch = batch;
-        self.store.spill_if_needed(UnixMs(0));
+        self.spill()
     }
 
     fn apply(&mut self, kind: FrameKind, vnode: VnodeId, position: LogPosition, payload: &[u8]) {
         self.report.frames += 1;
+        if let Some(pages) = &self.pages {
+            let frame = (kind, vnode, position);
+            return self.report.deferred.push(pages, frame, FramePayload::Read(payload));
+        }
         let replayed =
             self.store.write(vnode, UnixMs(0), |vnode| vnode.replay(kind, position, payload));
         if let Err(why) = replayed {

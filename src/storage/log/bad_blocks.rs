@@ -10,20 +10,24 @@ use super::disk::DiskFile;
 /// The unit in which the page cache reads.
 const BLOCK_SIZE: u64 = 4 << 10;
 
-/// Repeats a `read` of `file` that has failed with `error`, block by block.
+/// Repeats a `read` of `file` that has failed with `error`, block by block. For a file too short to
+/// sample, `can_read_witness` tells whether the disk works.
 ///
 /// # Errors
 /// No sampled place of the file can be read from the disk.
 #[cold]
 pub(super) fn read_around_bad_blocks(
-    file: &dyn DiskFile,
+    (file, can_read_witness): (&dyn DiskFile, &dyn Fn() -> bool),
     read: impl Fn(u64, &mut [u8]) -> io::Result<usize>,
     (offset, buffer): (u64, &mut [u8]),
     error: io::Error,
 ) -> io::Result<usize> {
     let len = file.len()?;
     let samples = [0, 4, 2, 1, 3].map(|quarters| len.saturating_sub(1) * quarters / 4);
-    let is_alive = || samples.iter().any(|&at| file.read_uncached(at, &mut [0]).is_ok());
+    let is_alive = || {
+        samples.iter().any(|&at| file.read_uncached(at, &mut [0]).is_ok())
+            || len <= 2 * BLOCK_SIZE && can_read_witness()
+    };
     let (mut at, end) = (offset, len.min(offset + buffer.len() as u64));
     while at < end {
         let next = end.min((at / BLOCK_SIZE + 1) * BLOCK_SIZE);
@@ -59,7 +63,12 @@ mod tests {
         disk.lose_sector(path, 5_000);
         let read = |buffer: &mut [u8]| {
             let error = file.read_at(100, buffer).unwrap_err();
-            read_around_bad_blocks(&*file, |at, it| file.read_at(at, it), (100, buffer), error)
+            read_around_bad_blocks(
+                (&*file, &|| true),
+                |at, it| file.read_at(at, it),
+                (100, buffer),
+                error,
+            )
         };
         let mut buffer = vec![9; 20_000];
         assert_eq!(read(&mut buffer).unwrap(), 9_900);

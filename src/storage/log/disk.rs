@@ -85,6 +85,14 @@ pub fn local_disk() -> Arc<dyn Disk> {
     Arc::new(TimedDisk(RealDisk))
 }
 
+/// Whether the local disk itself returns the first byte of a file.
+pub(super) fn can_read_uncached(path: &Path) -> bool {
+    let can_read =
+        |disk: &dyn Disk| disk.open(path).and_then(|it| it.read_uncached(0, &mut [0])).is_ok();
+    if_simulated!(can_read(&super::tests::sim_disk::SimDisk::of_current_machine()));
+    can_read(&RealDisk)
+}
+
 /// `None` in place of the error that a file or directory does not exist.
 pub fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     match outcome {

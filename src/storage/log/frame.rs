@@ -66,7 +66,7 @@ pub enum FrameKind {
 }
 
 impl FrameKind {
-    const fn from_code(number: u16) -> Option<FrameKind> {
+    pub(crate) const fn from_code(number: u16) -> Option<FrameKind> {
         match number {
             0 => Some(FrameKind::State),
             1 => Some(FrameKind::Join),

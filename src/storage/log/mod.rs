@@ -22,11 +22,13 @@ mod file_calls;
 pub mod frame;
 mod group_commit;
 pub(super) mod lane;
+pub mod parity;
 pub mod position;
 pub mod prewrite;
 pub mod scan;
 pub mod segment;
 mod segments;
+pub mod space_reserve;
 mod sync_watermark;
 pub(crate) mod syncer;
 pub mod tail;
@@ -165,6 +167,7 @@ pub struct Log {
     layout: LogLayout,
     fsync: AtomicU8,
     is_started: AtomicBool,
+    is_low_on_space: AtomicBool,
     core: Arc<LogCore>,
     /// For each vnode, the end of its newest frame.
     appended: Box<[AtomicU64]>,
@@ -230,6 +233,7 @@ impl Log {
             layout,
             fsync: AtomicU8::new(0),
             is_started: AtomicBool::new(false),
+            is_low_on_space: AtomicBool::new(false),
             core: Arc::new(core),
             appended: (0..vnode_capacity(vnodes)).map(|_| AtomicU64::new(0)).collect(),
             groups: CommitGroups::default(),
@@ -667,9 +671,10 @@ impl Log {
         }
     }
 
-    /// Whether writes or space reservations are currently failing.
+    /// Whether writes or space reservations are currently failing, or soon will.
     pub(super) fn lacks_space(&self) -> bool {
-        self.core.context.fault_of(|fault| fault != LogFault::Sync).is_some()
+        self.is_low_on_space()
+            || self.core.context.fault_of(|fault| fault != LogFault::Sync).is_some()
     }
 
     /// Waits until at most `pending_max` bytes of a lane are unwritten. Returns `false` if the log

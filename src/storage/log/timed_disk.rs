@@ -5,20 +5,23 @@
 //! process is not blamed on the disk.
 //!
 //! A read that fails, other than for [a bad block](super::bad_blocks), is kept, so that the observer
-//! can repeat it until it succeeds.
+//! can repeat it until it succeeds. A page that is lost for good is reported here too, since no
+//! lock of the store can be taken then.
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
-use std::sync::atomic::AtomicU64;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tokio::sync::Notify;
 
 use kvorum_membership::disk_stall::DiskSample;
 use kvorum_runtime::if_simulated;
 
 use super::bad_blocks::read_around_bad_blocks;
-use super::disk::{Disk, DiskFile, DiskSpace, FileMode};
+use super::disk::{Disk, DiskFile, DiskSpace, FileMode, can_read_uncached};
 
 /// Further concurrent calls are not recorded. They are younger than those that are.
 const SLOTS: usize = 1_024;
@@ -46,6 +49,10 @@ pub struct DiskCalls {
     slots: [AtomicU64; SLOTS],
     /// The first one that no retry has cleared. The lock is never held during a call.
     failed_read: Mutex<Option<FailedRead>>,
+    lost_page: Notify,
+    is_lost_page_awaited: AtomicBool,
+    /// A file whose reads show that the disk works.
+    witness: Mutex<Option<PathBuf>>,
 }
 
 impl DiskCalls {
@@ -54,6 +61,9 @@ impl DiskCalls {
             clock: AtomicU64::new(0),
             slots: [const { AtomicU64::new(FREE) }; SLOTS],
             failed_read: Mutex::new(None),
+            lost_page: Notify::const_new(),
+            is_lost_page_awaited: AtomicBool::new(false),
+            witness: Mutex::new(None),
         }
     }
 
@@ -94,6 +104,28 @@ impl DiskCalls {
         };
         let has_failed_again = read.file.upgrade().is_some_and(fails);
         *self.failed_read() = has_failed_again.then_some(FailedRead { has_failed_again, ..read });
+    }
+
+    /// Waits until a page of a page file is lost. The caller must then end the process.
+    pub async fn wait_for_lost_page(&self) {
+        self.is_lost_page_awaited.store(true, Relaxed);
+        self.lost_page.notified().await;
+    }
+
+    /// Returns whether anything waits for that.
+    pub(crate) fn report_lost_page(&self) -> bool {
+        self.lost_page.notify_one();
+        self.is_lost_page_awaited.load(Relaxed)
+    }
+
+    /// Names the file that tells a bad block of a short file from a failed disk.
+    pub(crate) fn set_witness(&self, path: PathBuf) {
+        *self.witness.lock().unwrap_or_else(PoisonError::into_inner) = Some(path);
+    }
+
+    fn can_read_witness(&self) -> bool {
+        let path = self.witness.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        path.is_some_and(|path| can_read_uncached(&path))
     }
 
     #[inline]
@@ -150,7 +182,11 @@ impl<D: Disk> Disk for TimedDisk<D> {
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        timed(ACCESS, || self.0.read(path))
+        timed(ACCESS, || self.0.read(path)).or_else(|why| {
+            let Ok(file) = self.open(path) else { return Err(why) };
+            let mut bytes = vec![0; file.len()? as usize];
+            file.read_at(0, &mut bytes).map(|_| bytes).or(Err(why))
+        })
     }
 
     fn exists(&self, path: &Path) -> bool {
@@ -199,8 +235,10 @@ impl TimedFile {
         buffer: &mut [u8],
     ) -> io::Result<usize> {
         timed(ACCESS, || {
-            read(offset, buffer)
-                .or_else(|why| read_around_bad_blocks(self.file(), read, (offset, buffer), why))
+            read(offset, buffer).or_else(|why| {
+                let witness = || DiskCalls::of_process().can_read_witness();
+                read_around_bad_blocks((self.file(), &witness), read, (offset, buffer), why)
+            })
         })
         .inspect_err(|_| self.record_failed_read(offset, buffer.len()))
     }

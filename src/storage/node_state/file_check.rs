@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `topology` | restored from `group`, or the node does not start | the same |
 //! | `met`, `group` | the peers restore it | set aside, and the same |
-//! | `users`, `resumed`, `peer-keys` | the peers restore it | the node does not start |
+//! | `users`, `resumed`, `moved`, `peer-keys` | the peers restore it | the same, if it has met any |
 //!
 //! A node must not go on without its topology: it might take itself for the only replica, and
 //! advance its GC watermarks alone.
@@ -28,7 +28,7 @@ use super::log_owner::check_owners;
 use super::state_file::NodeStateFile;
 use super::user_files::UserFile;
 use super::{GROUP, GROUPS_DIR, peer_incarnations, peer_keys, read_file};
-use super::{resume_points, topology_file};
+use super::{peer_addresses, resume_points, topology_file};
 
 /// The files that a node never removes once it has written them.
 const LASTING_FILES: [&str; 5] =
@@ -52,6 +52,12 @@ impl DamagedFiles {
         if files.len() < REPORTED_MAX {
             files.push((path, Instant::now()));
         }
+    }
+
+    /// The same for a file that a start rebuilds.
+    pub(super) fn record_rebuilt(&self, file: String) {
+        error!(file, "a file of the data directory is missing or damaged; it is rebuilt");
+        self.record(file);
     }
 
     /// The paths of those of the last hour.
@@ -78,10 +84,22 @@ pub(super) fn check_files(dir: &Path, state: &mut NodeStateFile) -> io::Result<D
     let mut damaged = &state.directory.files - &lasting_files_in(dir);
     let group = read_file(&dir.join(GROUP))?.map(|bytes| PersistentState::decode(&bytes));
     let met = read_file(&dir.join(peer_incarnations::FILE))?;
-    for (name, is_unreadable) in [
+    let has_peers = peer_incarnations::read(dir).is_ok_and(|met| met != Default::default());
+    // An error of the system is no damage, and ends the start later.
+    let is_invalid = |name: &str, has_failed: bool| {
+        has_peers && has_failed && read_file(&dir.join(name)).is_ok()
+    };
+    let optional = [
+        (UserFile::Users.name(), UserFile::Users.read(dir).is_err()),
+        (resume_points::FILE, resume_points::read(dir).is_err()),
+        (peer_addresses::FILE, peer_addresses::read(dir).is_err()),
+        (peer_keys::FILE, peer_keys::read(dir).is_err()),
+    ];
+    let optional = optional.map(|(name, has_failed)| (name, is_invalid(name, has_failed)));
+    for (name, is_unreadable) in optional.into_iter().chain([
         (GROUP, matches!(group, Some(Err(_)))),
         (peer_incarnations::FILE, met.is_some_and(|bytes| !peer_incarnations::is_valid(&bytes))),
-    ] {
+    ]) {
         if is_unreadable {
             local_disk().rename(&dir.join(name), &dir.join(format!("{name}.damaged")))?;
             damaged.insert(name.to_owned());
@@ -95,10 +113,7 @@ pub(super) fn check_files(dir: &Path, state: &mut NodeStateFile) -> io::Result<D
         lanes.iter().try_for_each(|lane| SegmentBounds::discard(&*local_disk(), lane))?;
     }
     let report = DamagedFiles::default();
-    for file in damaged {
-        error!(file, "a file of the data directory is missing or damaged; it is rebuilt");
-        report.record(file);
-    }
+    damaged.into_iter().for_each(|file| report.record_rebuilt(file));
     Ok(report)
 }
 

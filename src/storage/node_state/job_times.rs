@@ -1,5 +1,5 @@
-//! The files `last-backup` and `last-scrub` in the data directory. Each has a time in Unix
-//! milliseconds. No data depends on them, so one that cannot be read counts as none: 0.
+//! The files `last-backup`, `last-scrub` and `last-lost-page` in the data directory. Each has a
+//! time in Unix milliseconds. No data depends on them, so one that cannot be read counts as none: 0.
 
 use std::io;
 
@@ -9,6 +9,7 @@ use super::{NodeState, read_list, replace};
 
 const LAST_BACKUP: &str = "last-backup";
 const LAST_SCRUB: &str = "last-scrub";
+const LAST_LOST_PAGE: &str = "last-lost-page";
 
 impl NodeState {
     fn read_time(&self, file: &str) -> UnixMs {
@@ -33,5 +34,15 @@ impl NodeState {
     /// Stores that time.
     pub fn persist_last_scrub(&self, time: UnixMs) -> io::Result<()> {
         replace(&self.dir, LAST_SCRUB, format!("{}\n", time.0))
+    }
+
+    /// When a process last had to start again for a lost page.
+    pub fn last_lost_page(&self) -> UnixMs {
+        self.read_time(LAST_LOST_PAGE)
+    }
+
+    /// Stores that time.
+    pub fn persist_last_lost_page(&self, time: UnixMs) -> io::Result<()> {
+        replace(&self.dir, LAST_LOST_PAGE, format!("{}\n", time.0))
     }
 }

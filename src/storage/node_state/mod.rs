@@ -7,7 +7,7 @@
 //! Files in the data directory:
 //! - `life` ([`state_file`]): this node's state, replaced atomically.
 //! - `met` ([`peer_incarnations`]): the known incarnations of peers.
-//! - `life.new` and `met.new`: space for their next versions.
+//! - `life.new` and `met.new`: space for their next versions. Until then they hold copies.
 //! - `resumed` ([`resume_points`]): where the logs of all members ended at their last starts.
 //! - `topology`: present once the topology has changed.
 //! - `users` and `users-source` ([`user_files`]): present once there are ACL users.
@@ -52,6 +52,7 @@ use kvorum_runtime::{host, info};
 
 use super::log::LogLayout;
 use super::log::disk::{FileMode, if_exists, is_disk_full, local_disk, trim_all};
+use super::log::timed_disk::DiskCalls;
 
 use absent_peers::AbsentPeers;
 use cluster_identity::{ClusterIdentity, RotatedIdentity};
@@ -132,7 +133,8 @@ impl NodeState {
     ) -> io::Result<NodeState> {
         create_dir_durably(dir)?;
         let lock = lock(dir)?;
-        let mut before = read(dir)?;
+        DiskCalls::of_process().set_witness(dir.join(FILE));
+        let (mut before, is_damaged) = (read(dir)?, read_state(dir, FILE).is_err());
         let layout = layout_of(dir, before.as_ref(), wanted)?;
         let recorded = before.as_ref().and_then(|state| state.rotated_identity.as_ref());
         let (seed, rotated_identity) =
@@ -145,6 +147,10 @@ impl NodeState {
                 ))
             })?;
         let damaged_files = before.as_mut().map(|state| check_files(dir, state)).transpose()?;
+        let damaged_files = damaged_files.unwrap_or_default();
+        if is_damaged {
+            damaged_files.record_rebuilt(FILE.to_owned());
+        }
         let met = peer_incarnations::read(dir)?;
         let mut directory = before.as_ref().map(|old| old.directory.clone()).unwrap_or_default();
         directory.files = lasting_files_in(dir);
@@ -248,7 +254,7 @@ impl NodeState {
             identities: identities.to_vec(),
             last_shutdown,
             resumed: before.is_some(),
-            damaged_files: damaged_files.unwrap_or_default(),
+            damaged_files,
             _lock: lock,
         })
     }
@@ -685,9 +691,15 @@ pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
 /// Reads a directory's state file; `None` if there is none. Takes no lock and changes nothing.
 ///
 /// # Errors
-/// The file cannot be read or is invalid.
+/// Neither the file nor its copy is valid.
 pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
-    let path = dir.join(FILE);
+    // The copy is never older: the next version is written over it, and then takes the name.
+    read_state(dir, FILE)
+        .or_else(|why| read_state(dir, &format!("{FILE}.new")).ok().flatten().map(Some).ok_or(why))
+}
+
+fn read_state(dir: &Path, name: &str) -> io::Result<Option<NodeStateFile>> {
+    let path = dir.join(name);
     let Some(text) = read_text(&path)? else { return Ok(None) };
     let state = parse(&text).filter(|_| checksum::is_valid(&text)).ok_or_else(|| {
         io::Error::other(format!(
@@ -708,12 +720,13 @@ pub fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
 }
 
 /// Keeps space for the next [`replace`] of a file that must be written before a link is used or
-/// a vote is given, also on a full disk. The last version has just freed that space.
+/// a vote is given, also on a full disk. The last version has just freed that space. A copy of the
+/// file fills it.
 pub fn reserve_replacement(dir: &Path, name: &str) {
     let disk = local_disk();
-    let size = disk.open(&dir.join(name)).and_then(|file| file.len()).unwrap_or(1);
+    let copy = disk.read(&dir.join(name)).unwrap_or_else(|_| vec![b'\n']);
     let fresh = disk.open_or_create(&dir.join(format!("{name}.new")), FileMode::Normal);
-    let _ = fresh.and_then(|file| file.write_at(0, &vec![b'\n'; size as usize]));
+    let _ = fresh.and_then(|file| file.write_at(0, &copy));
 }
 
 /// Creates `dir` and its missing parents. A new name is durable only once its parent is synced.

@@ -40,7 +40,7 @@ impl NodeState {
     /// # Errors
     /// The file cannot be read or is invalid.
     pub fn address_changes(&self) -> io::Result<AddressChangeMap> {
-        read_list(&self.dir, FILE, "moved nodes", parse)
+        read(&self.dir)
     }
 
     /// Persists the address changes.
@@ -50,6 +50,10 @@ impl NodeState {
     pub fn persist_address_changes(&self, moved: &AddressChangeMap) -> io::Result<()> {
         persist(&self.dir, moved)
     }
+}
+
+pub(super) fn read(dir: &Path) -> io::Result<AddressChangeMap> {
+    read_list(dir, FILE, "moved nodes", parse)
 }
 
 fn persist(dir: &Path, moved: &AddressChangeMap) -> io::Result<()> {

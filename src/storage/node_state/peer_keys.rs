@@ -33,9 +33,7 @@ impl NodeState {
     /// # Errors
     /// The file cannot be read, or is damaged.
     pub fn peer_keys(&self) -> io::Result<PeerKeys> {
-        let path = self.dir.join(FILE);
-        let Some(text) = read_text(&path)? else { return Ok(PeerKeys::default()) };
-        parse(&text).ok_or_else(|| with_path(&path, &io::Error::other("damaged")))
+        read(&self.dir)
     }
 
     /// Replaces the stored keys, atomically and durably.
@@ -51,6 +49,12 @@ impl NodeState {
 /// without it would accept peers that know no password.
 pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     read_file(&from.join(FILE))?.map_or(Ok(()), |bytes| replace_private(to, FILE, bytes))
+}
+
+pub(super) fn read(dir: &Path) -> io::Result<PeerKeys> {
+    let path = dir.join(FILE);
+    let Some(text) = read_text(&path)? else { return Ok(PeerKeys::default()) };
+    parse(&text).ok_or_else(|| with_path(&path, &io::Error::other("damaged")))
 }
 
 fn format(keys: &PeerKeys) -> String {

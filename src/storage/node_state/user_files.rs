@@ -37,7 +37,7 @@ impl UserFile {
         }
     }
 
-    fn read(self, dir: &Path) -> io::Result<Option<UserDocument>> {
+    pub(super) fn read(self, dir: &Path) -> io::Result<Option<UserDocument>> {
         let path = dir.join(self.name());
         let Some(bytes) = read_file(&path)? else { return Ok(None) };
         let damaged = io::Error::other("damaged; copy the file from another member or a snapshot");

@@ -46,6 +46,8 @@ struct DamageState {
     key_files: BTreeSet<(usize, u32)>,
     /// The paths of the files that the repairer has not heard of.
     unreported: BTreeSet<String>,
+    /// The pages that have been repaired since it has last asked.
+    repaired_pages: usize,
 }
 
 fn path_in_log(lane: usize, name: &str) -> String {
@@ -77,6 +79,19 @@ impl DamageLog {
         state.key_files.insert((lane, number));
         state.unreported.insert(path_in_log(lane, name));
         self.wake_repairer();
+    }
+
+    /// Records that a block of the page file has been rebuilt.
+    pub(super) fn record_repaired_page(&self) {
+        let mut state = self.state.lock();
+        state.repaired_pages += 1;
+        state.unreported.insert(super::page_file::NAME.to_owned());
+        self.wake_repairer();
+    }
+
+    /// Takes the number of those.
+    pub fn take_repaired_pages(&self) -> usize {
+        std::mem::take(&mut self.state.lock().repaired_pages)
     }
 
     /// Records a cold key whose frame is damaged.

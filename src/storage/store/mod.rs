@@ -73,9 +73,10 @@ pub mod no_touch;
 pub mod off_lock_write;
 pub mod overflow;
 pub(crate) mod packed_change;
-mod page_file;
+pub mod page_file;
 mod plain_tombstone;
 pub mod point_in_time;
+mod replay_spill;
 mod shard_pair;
 mod shared_string;
 mod single_node;
@@ -191,7 +192,7 @@ pub struct Store {
     members: Mutex<Vec<NodeId>>,
     log: Option<Arc<Log>>,
     /// The known damage of that log.
-    pub damage: damage::DamageLog,
+    pub damage: Arc<damage::DamageLog>,
     pub(super) pages: Option<Arc<PageFile>>,
     compressed_pages: Arc<CompressedPages>,
     parts: PartStates,
@@ -523,7 +524,7 @@ impl Store {
     }
 
     fn build(main_vnodes: u16, seed: HashSeed, log: Option<Arc<Log>>) -> Store {
-        let vnodes = vnode_capacity(main_vnodes);
+        let (vnodes, damage) = (vnode_capacity(main_vnodes), Arc::<damage::DamageLog>::default());
         Store {
             main_vnodes,
             flush_count: AtomicU64::new(0),
@@ -537,9 +538,13 @@ impl Store {
             seed,
             token_signer: TokenSigner::new(seed),
             members: Mutex::default(),
-            pages: log
-                .as_ref()
-                .map(|log| Arc::new(PageFile::new(log.disk().clone(), log.dir().join("pages")))),
+            pages: log.as_ref().map(|log| {
+                Arc::new(PageFile::new(
+                    log.disk().clone(),
+                    log.dir().join(page_file::NAME),
+                    damage.clone(),
+                ))
+            }),
             compressed_pages: Arc::default(),
             parts: PartStates::default(),
             actor: AtomicU32::new(0),
@@ -554,7 +559,7 @@ impl Store {
             overflow: OverflowTotals::default(),
             eviction: EvictionState::default(),
             unreported_reads: UnreportedReads::default(),
-            damage: Default::default(),
+            damage,
             blocks: CacheAligned::default(),
             table_bytes: AtomicUsize::new(0),
             lazy_free: LazyFreeQueue::default(),
@@ -611,13 +616,18 @@ impl Store {
     }
 
     /// Where the chunks of large collections are paged out to; `None` without a log.
-    fn page_store(&self) -> Option<Arc<dyn PageStore>> {
+    pub(crate) fn page_store(&self) -> Option<Arc<dyn PageStore>> {
         Some(self.pages.clone()?)
     }
 
     /// Bytes of the chunks that are paged out, and the number of pages read so far.
     pub fn page_stats(&self) -> (u64, u64) {
         self.pages.as_ref().map_or((0, 0), |pages| (pages.used(), pages.reads()))
+    }
+
+    /// Bytes that the page file takes on the disk.
+    pub fn page_file_size(&self) -> u64 {
+        self.pages.as_ref().map_or(0, |pages| pages.size())
     }
 
     /// Bytes of the hash tables.

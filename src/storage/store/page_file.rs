@@ -4,22 +4,38 @@
 //! It is created on first use and unlinked at once, so it ends with the process and is never
 //! synced. Space is allocated in extents of whole blocks, by best fit.
 //!
+//! ```text
+//!  extent   block │ block │ … │ parity: the XOR of the others
+//! ```
+//!
+//! A command may be half done when it needs a page, so damage cannot be an error. One bad block of
+//! an extent is rebuilt from the parity. After more, the node restarts in place, which rebuilds all
+//! pages from the WAL.
+//!
 //! Invariant: free extents neither overlap nor touch, and none ends at the end of the used space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use super::cold_read::ReadMode;
+use super::damage::DamageLog;
 use crate::log::disk::{Disk, DiskFile, remove_if_exists};
+use crate::log::parity::xor;
+use crate::log::timed_disk::DiskCalls;
 use kvorum_base::threshold::Threshold;
 use kvorum_runtime::error;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::block_in_place;
+use kvorum_runtime::thread;
 use kvorum_value::paging::{PageId, PageStore};
+
+/// Its name in the directory of the log.
+pub const NAME: &str = "pages";
 
 /// The unit of allocation. A write of part of a block would have to read it first.
 const BLOCK_SIZE: u64 = 4 << 10;
@@ -114,16 +130,39 @@ pub(crate) struct PageFile {
     cached_bytes: AtomicUsize,
     reads: AtomicU64,
     serial: AtomicU32,
+    has_failed_write: AtomicBool,
+    damage: Arc<DamageLog>,
 }
 
 /// The space that a page of `len` bytes takes.
 const fn extent_len(len: u32) -> u64 {
-    (len as u64 / BLOCK_SIZE + 1) * BLOCK_SIZE
+    ((len as u64).div_ceil(BLOCK_SIZE) + 1) * BLOCK_SIZE
+}
+
+fn parity_of(blocks: &[u8]) -> [u8; BLOCK_SIZE as usize] {
+    let mut parity = [0; BLOCK_SIZE as usize];
+    blocks.chunks(BLOCK_SIZE as usize).for_each(|block| xor(&mut parity, block));
+    parity
+}
+
+/// Corrects the one block of an extent with which it `is_intact`, and returns where that is.
+fn rebuild_block(extent: &mut [u8], is_intact: &dyn Fn(&[u8]) -> bool) -> Option<Range<usize>> {
+    let difference = parity_of(extent);
+    (0..extent.len()).step_by(difference.len()).map(|at| at..at + difference.len()).find(|block| {
+        xor(&mut extent[block.clone()], &difference);
+        let is_it = is_intact(extent);
+        if !is_it {
+            xor(&mut extent[block.clone()], &difference);
+        }
+        is_it
+    })
 }
 
 impl PageFile {
-    pub(super) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> PageFile {
+    pub(super) fn new(disk: Arc<dyn Disk>, path: PathBuf, damage: Arc<DamageLog>) -> PageFile {
         PageFile {
+            damage,
+            has_failed_write: AtomicBool::new(false),
             disk,
             path,
             file: OnceLock::new(),
@@ -137,6 +176,17 @@ impl PageFile {
     /// Bytes of all pages.
     pub(super) fn used(&self) -> u64 {
         self.extents.lock().used
+    }
+
+    /// About the bytes that it takes on the disk, with the free ones that it has not returned yet.
+    pub(super) fn size(&self) -> u64 {
+        let extents = self.extents.lock();
+        extents.peak.min(extents.file_len)
+    }
+
+    /// Whether the last page could not be written.
+    pub(super) fn has_failed_write(&self) -> bool {
+        self.has_failed_write.load(Ordering::Relaxed)
     }
 
     /// Number of pages read so far.
@@ -177,13 +227,19 @@ impl PageFile {
     /// Writes `bytes` to a new extent, and returns its offset.
     fn write_extent(&self, mut bytes: Vec<u8>) -> io::Result<u64> {
         let len = extent_len(u32::try_from(bytes.len()).map_err(io::Error::other)?);
-        let (file, offset) = {
-            let mut extents = self.extents.lock();
-            (self.open(&mut extents)?, extents.allocate(len))
+        bytes.resize((len - BLOCK_SIZE) as usize, 0);
+        bytes.extend_from_slice(&parity_of(&bytes));
+        let write = || {
+            let (file, offset) = {
+                let mut extents = self.extents.lock();
+                (self.open(&mut extents)?, extents.allocate(len))
+            };
+            file.write_at(offset, &bytes).inspect_err(|_| self.extents.lock().free(offset, len))?;
+            Ok(offset)
         };
-        bytes.resize(len as usize, 0);
-        file.write_at(offset, &bytes).inspect_err(|_| self.extents.lock().free(offset, len))?;
-        Ok(offset)
+        let written = write();
+        self.has_failed_write.store(written.is_err(), Ordering::Relaxed);
+        written
     }
 
     /// Bytes beyond the end of the file are zeros, which no checksum accepts.
@@ -199,12 +255,41 @@ impl PageFile {
         Ok(bytes)
     }
 
+    /// Reads an extent of `len` bytes again, whose owner has found it damaged, and repairs it. It
+    /// does not return if that fails.
+    ///
+    /// # Errors
+    /// The disk has failed.
+    #[cold]
+    fn repair(
+        &self,
+        offset: u64,
+        len: u32,
+        is_intact: &dyn Fn(&[u8]) -> bool,
+    ) -> io::Result<Vec<u8>> {
+        let is_intact = |extent: &[u8]| is_intact(&extent[..len as usize]);
+        block_in_place(|| {
+            let mut extent =
+                self.read_bytes(offset, extent_len(len) as usize, ReadMode::Blocking)?;
+            if !is_intact(&extent) {
+                let lost = || stop_for_lost_page(io::Error::other("several blocks are damaged"));
+                let block = rebuild_block(&mut extent, &is_intact).unwrap_or_else(lost);
+                // If it stays damaged, the next read repairs it again.
+                let _ = self
+                    .file
+                    .get()
+                    .map(|it| it.write_at(offset + block.start as u64, &extent[block]));
+                self.damage.record_repaired_page();
+            }
+            extent.truncate(len as usize);
+            Ok(extent)
+        })
+    }
+
     fn try_read(&self, page: PageId) -> io::Result<Vec<u8>> {
         let bytes = wait_if_uncached(|mode| self.read_bytes(page.offset, page.len as usize, mode))?;
-        match crc32fast::hash(&bytes) == page.checksum {
-            true => Ok(bytes),
-            false => Err(io::Error::new(io::ErrorKind::InvalidData, "wrong checksum")),
-        }
+        let is_intact = |bytes: &[u8]| crc32fast::hash(bytes) == page.checksum;
+        if is_intact(&bytes) { Ok(bytes) } else { self.repair(page.offset, page.len, &is_intact) }
     }
 }
 
@@ -215,12 +300,14 @@ pub(super) fn wait_if_uncached(
     read(ReadMode::CachedOnly).or_else(|_| block_in_place(|| read(ReadMode::Blocking)))
 }
 
-/// Work may be half done when it needs a page, so a lost one ends the process, like a lost page of
-/// swap space.
+/// Has the process start again, as after a crash. The work that needs the page keeps its locks until
+/// then.
 pub(super) fn stop_for_lost_page<T>(why: io::Error) -> T {
-    error!(%why, "cannot read the page file; stopping, a restart rebuilds it from the WAL");
-    assert!(Threshold { product: true, tests: false }.get(), "a page is lost: {why}");
-    std::process::exit(1)
+    error!(%why, "cannot read a page of the page file; all pages must be rebuilt from the WAL");
+    assert!(DiskCalls::of_process().report_lost_page(), "a page is lost: {why}");
+    loop {
+        block_in_place(|| thread::sleep(Duration::from_secs(3_600)));
+    }
 }
 
 /// Bytes in the page file that never change, and are freed on drop. Its owner verifies them.
@@ -246,6 +333,11 @@ impl Extent {
 
     pub(super) fn read(&self, bytes: Range<u32>, mode: ReadMode) -> io::Result<Vec<u8>> {
         self.file.read_bytes(self.offset + u64::from(bytes.start), bytes.len(), mode)
+    }
+
+    /// All its bytes, after a read has found damage: see [`PageFile::repair`].
+    pub(super) fn repair(&self, is_intact: &dyn Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
+        self.file.repair(self.offset, self.len, is_intact)
     }
 }
 
@@ -289,6 +381,21 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn any_damage_within_one_block_is_rebuilt(
+            bytes in proptest::collection::vec(any::<u8>(), 1..20_000),
+            at in any::<proptest::sample::Index>(),
+            garbage in proptest::collection::vec(any::<u8>(), 1..=BLOCK_SIZE as usize),
+        ) {
+            let disk = Arc::new(crate::log::tests::sim_disk::SimDisk::default());
+            let pages = PageFile::new(disk, "/pages".into(), Arc::default());
+            let (page, at) = (pages.write(&bytes).unwrap(), at.index(bytes.len()) as u64);
+            let len = garbage.len().min((BLOCK_SIZE - at % BLOCK_SIZE) as usize);
+            pages.file.get().unwrap().write_at(at, &garbage[..len]).unwrap();
+            prop_assert_eq!(&pages.read(page), &bytes);
+            prop_assert_eq!(pages.read_bytes(0, bytes.len(), ReadMode::Blocking).unwrap(), bytes);
+        }
+
         #[test]
         fn extents_never_overlap_and_all_space_returns(
             steps in proptest::collection::vec((any::<bool>(), 1..9u64), 0..300),

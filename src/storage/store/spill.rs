@@ -189,7 +189,7 @@ impl SpillState {
 impl Store {
     /// The memory above which values are spilled; 0 if unlimited. Where eviction keeps the budget,
     /// that is only for what it has not removed yet, or if the process is too large all the same.
-    fn spill_limit(&self) -> usize {
+    pub(super) fn spill_limit(&self) -> usize {
         match self.eviction.replaces_spilling() && self.sweep.has_budget() {
             true => {
                 let budget = self.sweep.budget();
@@ -398,7 +398,7 @@ impl Store {
 }
 
 /// The memory that stays in use for the keys if all values are cold.
-fn key_memory_min(store: &Store) -> usize {
+pub(super) fn key_memory_min(store: &Store) -> usize {
     match moves_keys(store) && can_move_keys(store) {
         true => store.overflow.index_memory(),
         false => store.min_memory(),
@@ -487,9 +487,9 @@ fn size_of_value(block: &Block) -> usize {
 }
 
 /// The result of one step of the CLOCK hand.
-struct SweepResult {
+pub(super) struct SweepResult {
     /// Buckets visited.
-    scanned: usize,
+    pub(super) scanned: usize,
     /// Bytes of the blocks that were appended.
     appended: usize,
     /// Bytes that were paged out.
@@ -499,7 +499,7 @@ struct SweepResult {
     /// Bytes of the blocks that were spilled, or may be on the next pass.
     found: usize,
     /// Whether the whole vnode has nothing to spill.
-    idle: bool,
+    pub(super) idle: bool,
 }
 
 /// What the sweep does with a block.
@@ -560,7 +560,7 @@ impl VnodeWrite<'_> {
     /// Advances the hand by `bucket_budget` buckets, or fewer if there is nothing to do. No bucket
     /// is visited twice in one call of [`Store::spill_if_needed`], which has already `passed` that
     /// many here: a value that was just loaded must stay until its command has accessed it.
-    fn sweep(
+    pub(super) fn sweep(
         &mut self,
         bucket_budget: usize,
         passed: usize,

@@ -183,7 +183,7 @@ impl Drop for PartRewrite<'_> {
 }
 
 /// Writes a vnode's frames, so that they do not pile up in memory.
-fn write_out(log: &Log, vnode: VnodeId) -> io::Result<CommitPoint> {
+pub(super) fn write_out(log: &Log, vnode: VnodeId) -> io::Result<CommitPoint> {
     let mut commit = CommitPoint::default();
     log.extend_commit(vnode, &mut commit);
     log.write_out(&commit).map_err(io::Error::other)?;

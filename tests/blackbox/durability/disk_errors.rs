@@ -68,18 +68,18 @@ fn check(client: &mut Client, present: &[usize], next: usize) {
     }
 }
 
-/// Asserts that every kind of write is rejected and that reads succeed.
-fn assert_read_only(client: &mut Client, present: usize) {
+/// Asserts that writes are rejected and that reads succeed. A disk that `is_full` still takes those
+/// that add no data.
+fn assert_read_only(client: &mut Client, present: usize, is_full: bool) {
     let present = key(present);
-    for args in [
+    let adding = [
         vec!["SET", &present, "x"],
         vec!["SET", "fresh", "x"],
         vec!["INCR", "counter"],
-        vec!["DEL", &present],
-        vec!["EXPIRE", &present, "1"],
         vec!["MSET", "{t}one", "1", "{t}two", "2"],
-        vec!["FLUSHALL"],
-    ] {
+    ];
+    let removing = [vec!["DEL", &present], vec!["EXPIRE", &present, "1"], vec!["FLUSHALL"]];
+    for args in adding.into_iter().chain(removing.into_iter().filter(|_| !is_full)) {
         let reply = client.call(&args).expect("an answer");
         assert_eq!(reply.error_code(), Some("MISCONF"), "{args:?}: {reply:?}");
     }
@@ -117,7 +117,14 @@ fn full_disk_rejects_writes_and_loses_nothing() {
     let mut present = fill_until_rejected(&mut client, &mut next, 40, why);
     println!("{} values were written until the disk was full", present.len());
     assert!(present.len() > 1_000, "only {} values fit", present.len());
-    assert_read_only(&mut client, present[0]);
+    assert_read_only(&mut client, present[0], true);
+    let delete = ["DEL".to_owned(), key(present.remove(0))];
+    until("a delete is taken", RECOVERY_TIMEOUT, || {
+        match client.call(&delete).expect("an answer") {
+            Value::Integer(1) => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        }
+    });
     check(&mut client, &present, next);
 
     volume.drop_ballast("ballast");
@@ -162,7 +169,7 @@ fn read_only_directory_rejects_writes_and_loses_nothing() {
     assert!(!lanes.is_empty());
     set_mode(&lanes, 0o555);
     present.extend(fill_until_rejected(&mut client, &mut next, 40, "Permission denied"));
-    assert_read_only(&mut client, present[0]);
+    assert_read_only(&mut client, present[0], false);
     check(&mut client, &present, next);
 
     // It cannot start a new incarnation there either, and the error names the directory.

@@ -12,6 +12,7 @@
 
 mod cold_data;
 mod corruption;
+mod damaged_pages;
 mod disk_errors;
 mod documents;
 mod kills;

@@ -1,6 +1,7 @@
 //! The fault test on real processes. [`crate::harness`] has its clients, faults and checks, and
 //! `scripts/faults.sh` explains the variables that make a run longer or select a set-up.
 
+mod damage;
 mod degraded;
 mod linear;
 mod lost_disks;

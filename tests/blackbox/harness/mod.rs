@@ -18,13 +18,14 @@
 //! `eventual` and `quorum`, and [`linear`] holds that level to its stronger promise. [`degraded`]
 //! runs all levels at their limits and without a member, and checks that they keep serving.
 //! [`regions`] runs them in regions that are far apart, and [`shards`] level `linear` in many
-//! groups. [`stalls`] adds disks that hang, and a slow name server. [`one_node`] gives a single
-//! node every kind of fault, also of its clock, files and settings.
+//! groups. [`stalls`] adds disks that hang, and a slow name server, and [`damage`] disks that change
+//! their content. [`one_node`] gives a single node every kind of fault, also of its clock, files and settings.
 
 mod bulk_load;
 mod check;
 pub(crate) mod conditions;
 mod consumers;
+pub(crate) mod damage;
 mod degradation;
 pub(crate) mod degraded;
 pub(crate) mod dynamo;

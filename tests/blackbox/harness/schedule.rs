@@ -17,7 +17,7 @@ use crate::platform::{Cut, Edge, Instant, thread};
 use super::bulk_load::BulkLoad;
 use super::degradation::Degradation;
 use super::nodes::Nodes;
-use super::{WITHIN, eventually, liveness, stalls};
+use super::{WITHIN, damage, eventually, liveness, stalls};
 
 /// How long clients write before the faults and after the heal. Like the duration of a fault these
 /// are part of the schedule: nothing is assumed to be finished afterwards.
@@ -80,6 +80,8 @@ pub(crate) enum Fault {
     SlowDisks,
     /// Lookups take seconds from now on, and a node restarts.
     SlowNames,
+    /// Bits flip or sectors are lost in the files of one node.
+    Damage,
 }
 
 use Fault::*;
@@ -130,6 +132,7 @@ impl Fault {
             SlowDisk => "stall: slow disk",
             SlowDisks => "stall: all disks slow",
             SlowNames => "stall: slow name server",
+            Damage => "damage",
         }
     }
 }
@@ -295,7 +298,7 @@ impl Round {
     /// Whether one node's data may be lost permanently. The removal of an unreachable member does
     /// not wait for it.
     pub(crate) fn loses_a_disk(&self) -> bool {
-        matches!(self.faults[..], [Wipe | Remove | Replace, ..])
+        matches!(self.faults[..], [Wipe | Remove | Replace | Damage, ..])
     }
 
     /// Whether the clock of a linear group may step forward, which shortens TTLs. It does when a
@@ -387,6 +390,7 @@ impl Round {
                         .inspect_err(|_| stalls::end(nodes))?;
                     running.retain(|&id| id != node);
                 }
+                Damage => damage::begin(nodes, node, &mut rng),
                 RequireEncryption => nodes.require_encryption()?,
                 Join => nodes.launch(self.joiner.expect("it was reserved"))?,
                 Remove => {
@@ -458,6 +462,9 @@ impl Round {
             nodes.await_removal(leaver, &change)?;
         }
         nodes.await_ready()?;
+        if self.faults.contains(&Damage) {
+            damage::end(nodes)?;
+        }
         if nodes.conditions().is_some() {
             liveness::check_writes(nodes, &nodes.ids())?;
         }

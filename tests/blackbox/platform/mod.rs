@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -237,6 +237,22 @@ impl Testbed {
             }
         }
         files
+    }
+
+    /// Flips a bit of a segment or key file, and says where.
+    pub(crate) fn damage(&self, id: usize, rng: &mut Rng) -> String {
+        let is_of_log =
+            |path: &PathBuf| path.extension().is_some_and(|it| it == "seg" || it == "hint");
+        let logs = Vec::from_iter(self.files(id).into_iter().filter(is_of_log));
+        let flip = || {
+            let path = rng.choice(logs)?;
+            let file = File::options().read(true).write(true).open(&path).ok()?;
+            let (at, mut byte) = (rng.u64(..).checked_rem(file.metadata().ok()?.len())?, [0]);
+            file.read_exact_at(&mut byte, at).ok()?;
+            file.write_all_at(&[byte[0] ^ 1 << rng.u8(..8)], at).ok()?;
+            Some(format!("{} at {at}", path.display()))
+        };
+        flip().unwrap_or_else(|| "the file is gone or empty".to_owned())
     }
 
     /// The disk space of those files.

@@ -22,7 +22,6 @@ use crate::common::publish_batch::PendingMessage;
 use crate::common::reply_queue::ReplyQueue;
 use crate::common::script_cache::{PeerLookup, ScriptCache, ScriptDuration};
 use crate::engine::Engine;
-use crate::engine::WriteError;
 use crate::request::forward::Forwarder;
 use kvorum_base::hash::Digest;
 use kvorum_command::acl::selector::RuleOptions;
@@ -324,7 +323,10 @@ impl TxnExecutor<'_, '_> {
         let now = RunConditions {
             is_read_only,
             is_cluster: !self.owns_ring,
-            is_full: matches!(self.capacity_error, Some(WriteError::Oom | WriteError::DiskLimit)),
+            is_full: self
+                .capacity_error
+                .as_ref()
+                .is_some_and(|it| it.rejected_flag() == Flag::Denyoom),
         };
         let random = self.random.u64(..);
         let keys: SmallVec<[&[u8]; 8]> = parts.keys.iter().map(|key| name_of(key)).collect();

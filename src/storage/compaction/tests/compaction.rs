@@ -321,9 +321,10 @@ impl StoreFixture {
         store.set_only_replica(UNREPLICATED, true);
         store.set_budget(budget);
         let past = LastShutdown { clean: false, machine_restarted: true };
-        let report = recover(&log, &store, past, &RecoveryProgress::default())?;
-        assert_eq!(report.corruptions, []);
+        let mut report = recover(&log, &store, past, &RecoveryProgress::default())?;
         log.start(report.hlc_max)?;
+        crate::load::deferred::replay_deferred(&log, &store, &mut report)?;
+        assert_eq!(report.corruptions, []);
         let shared = CompactionHandle::new();
         let compactor = Compactor::new(log.clone(), store.clone(), shared.clone(), segment_size);
         Ok(StoreFixture { log, store, shared, compactor })

@@ -72,9 +72,21 @@ struct Inode {
     reserved: u64,
     /// The sectors that cannot be read until they are written again.
     lost_sectors: BTreeSet<u64>,
+    /// Such a file takes space although it has no name, until it is closed.
+    is_page_file: bool,
+    /// The sectors whose space was returned. They take it again without a check.
+    holes: BTreeSet<u64>,
 }
 
 impl Inode {
+    fn flip(&mut self, bit: u64) {
+        for bytes in [&mut self.live, &mut self.durable] {
+            if let Some(byte) = bytes.get_mut(bit as usize / 8) {
+                *byte ^= 1 << (bit % 8);
+            }
+        }
+    }
+
     fn allocated(&self) -> u64 {
         self.reserved.max(self.live.len() as u64)
     }
@@ -99,6 +111,7 @@ struct DiskState {
     /// Total bytes that may be allocated.
     space: Option<u64>,
     write_fails: bool,
+    page_write_fails: bool,
     read_fails: bool,
     syncs_to_fail: u32,
     not_cached: bool,
@@ -177,6 +190,11 @@ impl SimDisk {
         self.0.lock().write_fails = fail;
     }
 
+    /// The same for page files alone.
+    pub fn fail_page_writes(&self, fail: bool) {
+        self.0.lock().page_write_fails = fail;
+    }
+
     /// Makes reads fail with an I/O error.
     pub fn fail_reads(&self, fail: bool) {
         self.0.lock().read_fails = fail;
@@ -197,12 +215,7 @@ impl SimDisk {
     pub fn flip(&self, path: &Path, bit: u64) {
         let mut state = self.0.lock();
         let number = state.file(path).expect("a file with this name");
-        let inode = &mut state.inodes[number];
-        for bytes in [&mut inode.live, &mut inode.durable] {
-            if let Some(byte) = bytes.get_mut(bit as usize / 8) {
-                *byte ^= 1 << (bit % 8);
-            }
-        }
+        state.inodes[number].flip(bit);
     }
 
     /// Makes the sector of a file at this offset unreadable.
@@ -210,6 +223,22 @@ impl SimDisk {
         let mut state = self.0.lock();
         let number = state.file(path).expect("a file with this name");
         state.inodes[number].lost_sectors.insert(offset / SECTOR as u64);
+    }
+
+    /// Damages the page files at the offsets that `choose` finds in their bytes, by a flipped bit or
+    /// else a lost sector. Returns how many those are.
+    pub fn damage_pages(&self, flips: bool, mut choose: impl FnMut(&[u8]) -> Vec<usize>) -> usize {
+        let (mut state, mut count) = (self.0.lock(), 0);
+        for inode in state.inodes.iter_mut().filter(|it| it.is_page_file && !it.live.is_empty()) {
+            for offset in choose(&inode.live) {
+                match flips {
+                    true => inode.flip(8 * offset as u64),
+                    false => _ = inode.lost_sectors.insert((offset / SECTOR) as u64),
+                }
+                count += 1;
+            }
+        }
+        count
     }
 
     /// The names of all files.
@@ -377,7 +406,9 @@ impl DiskState {
             DirEntry::Dir => None,
         });
         let named: BTreeSet<usize> = named.collect();
-        named.into_iter().map(|number| self.inodes[number].allocated()).sum()
+        let pages = self.inodes.iter().filter(|it| it.is_page_file);
+        let pages = pages.map(|it| it.allocated() - (it.holes.len() * SECTOR) as u64);
+        named.into_iter().map(|number| self.inodes[number].allocated()).chain(pages).sum()
     }
 
     fn free(&self) -> u64 {
@@ -434,6 +465,7 @@ impl DiskState {
 
     fn restart(&mut self) {
         self.epoch += 1;
+        self.inodes.iter_mut().for_each(|inode| inode.is_page_file = false);
         self.is_off = false;
         self.cut = None;
         self.space = None;
@@ -476,11 +508,13 @@ impl DiskState {
         apply(&mut inode.live, &change);
         match &change {
             PendingWrite::SetLen(len) => {
-                inode.lost_sectors.retain(|it| it * (SECTOR as u64) < *len)
+                inode.lost_sectors.retain(|it| it * (SECTOR as u64) < *len);
+                inode.holes.split_off(&(len / SECTOR as u64));
             }
             PendingWrite::Write { offset, bytes } => {
                 let written = sectors_of(*offset, bytes.len());
                 inode.lost_sectors.retain(|it| !written.contains(it));
+                written.for_each(|it| _ = inode.holes.remove(&it));
             }
         }
         inode.changes.push((tick, change));
@@ -489,7 +523,8 @@ impl DiskState {
     fn write_at(&mut self, number: usize, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let room = (self.inodes[number].allocated().saturating_add(self.free())).max(offset);
         let fits = bytes.len().min((room - offset).try_into().unwrap_or(usize::MAX));
-        let (written, error) = if self.write_fails {
+        let fails = self.write_fails || self.page_write_fails && self.inodes[number].is_page_file;
+        let (written, error) = if fails {
             (bytes.len().min(fits) / 2, Some(INPUT_OUTPUT))
         } else {
             (fits, (fits < bytes.len()).then_some(NO_SPACE))
@@ -576,7 +611,8 @@ impl Disk for SimDisk {
             return Err(io::Error::from_raw_os_error(NO_SPACE));
         }
         let number = state.inodes.len();
-        state.inodes.push(Inode::default());
+        let is_page_file = path.ends_with(crate::store::page_file::NAME);
+        state.inodes.push(Inode { is_page_file, ..Inode::default() });
         state.rename(vec![(path.to_owned(), Some(DirEntry::File(number)))]);
         Ok(self.file_at(&state, number))
     }
@@ -594,7 +630,11 @@ impl Disk for SimDisk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.hold(READS);
         let state = self.lock_powered()?;
-        Ok(state.inodes[state.file(path)?].live.clone())
+        let Inode { live, lost_sectors, .. } = &state.inodes[state.file(path)?];
+        lost_sectors
+            .is_empty()
+            .then(|| live.clone())
+            .ok_or(io::Error::from_raw_os_error(INPUT_OUTPUT))
     }
 
     fn exists(&self, path: &Path) -> bool {
@@ -677,6 +717,15 @@ impl SimFile {
     }
 }
 
+impl Drop for SimFile {
+    fn drop(&mut self) {
+        let mut state = self.disk.0.lock();
+        if state.epoch == self.epoch {
+            state.inodes[self.number].is_page_file = false;
+        }
+    }
+}
+
 impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.disk.hold(WRITES);
@@ -710,7 +759,10 @@ impl DiskFile for SimFile {
     }
 
     fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
-        let live = &mut self.lock_powered()?.inodes[self.number].live;
+        let Inode { live, holes, .. } = &mut self.lock_powered()?.inodes[self.number];
+        holes.extend(
+            bytes.start.div_ceil(SECTOR as u64)..bytes.end.min(live.len() as u64) / SECTOR as u64,
+        );
         live.iter_mut().take(bytes.end as usize).skip(bytes.start as usize).for_each(|it| *it = 0);
         Ok(())
     }

@@ -15,7 +15,7 @@
 //!   invariant L cover both, so a move changes none of them, and backups need not learn of it.
 //! - A key is changed only in the table.
 //! - The table's lookups and scans include the overflow, unless their names say "resident". If they
-//!   have to, they wait for the disk under the lock, and end the process if it fails. So work
+//!   have to, they wait for the disk under the lock, and restart the node if it fails. So work
 //!   that can fail [fetches](fetch) its pages first.
 
 mod bloom_filter;

@@ -112,7 +112,7 @@ impl SortedRun {
         filter_bits: usize,
     ) -> io::Result<SortedRun> {
         let bytes: usize = rows.iter().map(|row| row.bytes.len()).sum();
-        let (mut out, mut fences) = (Vec::with_capacity(bytes + PAGE_SIZE), Vec::new());
+        let (mut out, mut fences) = (Vec::with_capacity(bytes + 2 * PAGE_SIZE), Vec::new());
         let (serial, mut dependence, mut stubs) = (file.next_serial(), LogDependence::NONE, 0);
         let mut rest = rows.iter();
         while let Some(first) = rest.as_slice().first() {
@@ -194,15 +194,21 @@ impl SortedRun {
     pub(super) fn read(&self, pages: Range<usize>, read: ExtentReader<'_>) -> io::Result<RunPages> {
         let (start, end) = (self.start_of(pages.start), self.start_of(pages.end));
         let bytes = if pages.is_empty() { Vec::new() } else { read(&self.extent, start..end)? };
-        let read = RunPages { pages, bytes };
-        let is_intact = |page| {
-            let (rows, stored) = self.page_in(&read, page);
-            checksum(self.extent.serial, self.start_of(page) as usize, rows) == stored
-        };
-        match read.pages.clone().all(is_intact) {
-            true => Ok(read),
-            false => Err(io::Error::new(io::ErrorKind::InvalidData, "wrong checksum")),
+        let mut read = RunPages { pages, bytes };
+        if !self.is_intact(&read) {
+            let is_intact = |all: &[u8]| {
+                self.is_intact(&RunPages { pages: self.all_pages(), bytes: all.to_vec() })
+            };
+            read.bytes = self.extent.repair(&is_intact)?[start as usize..end as usize].to_vec();
         }
+        Ok(read)
+    }
+
+    fn is_intact(&self, read: &RunPages) -> bool {
+        read.pages.clone().all(|page| {
+            let (rows, stored) = self.page_in(read, page);
+            checksum(self.extent.serial, self.start_of(page) as usize, rows) == stored
+        })
     }
 
     /// The rows and the checksum of a page.

@@ -1,0 +1,55 @@
+//! Keeps the [reserve](kvorum_storage::log::space_reserve) of the disks without which no write has
+//! its W copies. While enough others have space, a replica uses its own up, and steps down.
+
+use std::sync::atomic::Ordering;
+
+use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_runtime::{info, warn};
+use kvorum_storage::log::space_reserve::is_low;
+
+use super::DataLimiter;
+
+impl DataLimiter {
+    /// Measures the disk, and decides whether this node coordinates writes that add data.
+    pub(super) fn poll_disk_reserve(&self) {
+        let (routes, groups) = (&self.cluster.routes, self.engine.attached());
+        let logs = || groups.iter().chain([&self.engine]).filter_map(|engine| engine.log.as_ref());
+        let Some(own) = &self.engine.log else { return };
+        let bytes = logs().flat_map(|log| (0..log.lanes()).map(|lane| log.lane_bytes(lane))).sum();
+        let was_low = routes.is_low_on_space(routes.me());
+        let is_low = is_low(own.disk().space(own.dir()).unwrap_or_default(), bytes, was_low);
+        logs().for_each(|log| log.set_low_on_space(is_low));
+        if is_low != was_low {
+            match is_low {
+                true => warn!("the disk is nearly full; the rest is kept for deletes if need be"),
+                false => info!("the disk has space again"),
+            }
+            routes.set_low_on_space(routes.me(), is_low);
+            self.executor.replication.broadcast_status(&self.engine);
+        }
+        let is_any_low = routes.all_members().any(|member| routes.is_low_on_space(member));
+        let needs_one =
+            is_any_low && self.cluster.replica_vnodes().any(|it| self.needs_full_disk(it));
+        self.engine.needs_full_disk.store(needs_one, Ordering::Relaxed);
+    }
+
+    /// Whether this node coordinates `vnode`, and only with a disk that is low on space.
+    fn needs_full_disk(&self, vnode: VnodeId) -> bool {
+        let routes = &self.cluster.routes;
+        if routes.route(vnode).coordinator != Some(routes.me())
+            || self.executor.groups.contains(vnode)
+        {
+            return false;
+        }
+        let replicas = routes.replicas(vnode);
+        let can_write = |&it: &MemberIndex| {
+            it == routes.me() || routes.reachability(it).is_linked() && !routes.is_log_failing(it)
+        };
+        let fallbacks = routes.fallbacks(vnode);
+        let fallbacks = fallbacks.iter().filter_map(|&node| routes.index(node));
+        let writable = replicas.iter().copied().chain(fallbacks).filter(can_write);
+        let (low, others): (Vec<_>, Vec<_>) = writable.partition(|&it| routes.is_low_on_space(it));
+        let w = usize::from(self.cluster.strictest_at(vnode).w_min()).min(replicas.len());
+        !low.is_empty() && others.len() < w
+    }
+}

@@ -1,0 +1,73 @@
+//! Deleting frees a disk that the data has filled.
+
+use crate::simulation::seeds::simulate;
+use crate::support::client::Value;
+use crate::support::cluster::Cluster;
+
+use super::memory_limits::info_field;
+use super::{SETUPS, random_text, run, settle, try_run};
+
+const ARGS: &str = "--maxmemory 1mb --segment-size 1mb --lanes 1";
+
+const KEYS_PER_WRITE: usize = 20;
+
+/// The keys of one write. They are long, so that they move to the page file.
+fn keys(write: usize) -> impl Iterator<Item = String> {
+    (0..KEYS_PER_WRITE).map(move |nth| format!(" {write}:{nth:0100}"))
+}
+
+fn write(nth: usize) -> String {
+    let value = random_text(400);
+    format!("MSET{}", String::from_iter(keys(nth).map(|key| format!("{key} {value}"))))
+}
+
+/// Writes until that is rejected, and returns the number of writes.
+fn fill(cluster: &Cluster) -> usize {
+    let mut replies = (0..20_000).map(|nth| try_run(cluster, 1, &write(nth)));
+    replies.position(|reply| reply.error_code() == Some("MISCONF")).expect("a full disk")
+}
+
+#[test]
+fn deletes_free_the_disks_that_writes_have_filled() {
+    simulate(|| {
+        for (nodes, level) in SETUPS {
+            let (cluster, case) = (level.start(nodes, ARGS), format!("{nodes} nodes, {level:?}"));
+            (1..=nodes)
+                .for_each(|it| cluster.set_disk_space(it, Some(fastrand::u64(20..26) << 20)));
+            let count = fill(&cluster);
+            assert!(info_field(&cluster, 1, "page_file_size") > 4 << 20, "{case}");
+            if fastrand::bool() {
+                assert_eq!(run(&cluster, nodes, "FLUSHALL"), Value::ok(), "{case}");
+            } else {
+                for nth in (0..count).filter(|nth| nth % 4 > 0) {
+                    let reply =
+                        run(&cluster, nodes, &format!("DEL{}", String::from_iter(keys(nth))));
+                    assert_eq!(
+                        reply,
+                        Value::Integer(KEYS_PER_WRITE as i64),
+                        "{case}: {nth} of {count}"
+                    );
+                }
+            }
+            settle();
+            (0..count / 8).for_each(|nth| drop(run(&cluster, 1, &write(count + nth))));
+        }
+    });
+}
+
+#[test]
+fn single_node_deletes_on_a_disk_that_something_else_has_filled() {
+    simulate(|| {
+        for (_, level) in &SETUPS[..2] {
+            let cluster = level.start(1, ARGS);
+            (0..500).for_each(|nth| drop(run(&cluster, 1, &write(20_000 + nth))));
+            cluster.set_disk_full(1, true);
+            fill(&cluster);
+            settle();
+            let status = run(&cluster, 1, "KV.DIAGNOSE").text();
+            assert!(status.contains("and its page file"), "{status}");
+            assert_eq!(try_run(&cluster, 1, "FLUSHALL"), Value::ok(), "{level:?}");
+            (0..250).for_each(|nth| drop(run(&cluster, 1, &write(nth))));
+        }
+    });
+}
