@@ -288,7 +288,7 @@ fn no_transfer_overtakes_one_whose_patch_waits_for_its_base() {
     });
 }
 
-/// `count` starts at a thousand whenever `other` is set, and a flush removes both.
+/// `count` is a thousand whenever `other` is set, and a flush removes both.
 #[test]
 fn no_write_overtakes_a_flush() {
     simulate(|| {
@@ -302,11 +302,20 @@ fn no_write_overtakes_a_flush() {
         with_preemption(Duration::from_millis(5), || {
             thread::scope(|scope| {
                 let _stop = StopOnDrop(is_over);
-                for commands in [&["MSET count 1000 other 1", "FLUSHALL"][..], &["INCR count"]] {
+                // At W=1 the flush's batch goes on with the reads, where it may lose its core.
+                let flush = format!("KV.QUORUM W 1 FLUSHALL{}", ",GET count".repeat(20));
+                for rounds in [
+                    vec!["MSET count 1000 other 1".to_owned(), flush],
+                    vec!["SET count 1 NX".into()],
+                ] {
                     let mut writer = cluster.client(1);
                     scope.spawn(move || {
-                        while !is_over.load(Ordering::SeqCst) {
-                            commands.iter().for_each(|words| drop(writer.run(words).unwrap()));
+                        for round in
+                            rounds.iter().cycle().take_while(|_| !is_over.load(Ordering::SeqCst))
+                        {
+                            writer
+                                .pipeline(round.split(',').map(|it| it.split(' ').collect()))
+                                .unwrap();
                         }
                     });
                 }

@@ -89,6 +89,7 @@ SUBJECTS = {
     "writes": Subject(log.writes, "redis redis-benchmark", hidden_in_docs=[PER_SECOND]),
     "compaction": Subject(log.compaction, "storage_load"),
     "tail": Subject(log.tail, "valkey storage_load"),
+    "scrub": Subject(log.scrub, "storage_load"),
     "restart": Subject(restart.restart, "redis storage_load", hidden_in_docs=["CPU seconds"]),
     "import": Subject(restart.import_rdb, "redis"),
 }

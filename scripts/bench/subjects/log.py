@@ -1,6 +1,7 @@
-"""The write-ahead log: fsync, compaction and rewrites."""
+"""The write-ahead log: fsync, compaction, rewrites and the scrub."""
 
 import statistics
+import time
 
 from bench.client import read_info, try_call
 from bench.generators import KEYS, QUANTILES, Ticker, benchmark, storage_load
@@ -27,7 +28,7 @@ def writes(options: Options) -> Rows:
 
 
 def overwrite(
-    servers: Servers, options: Options, data: str, rate: int, seconds: float, ticker: Ticker
+    servers: Servers, options: Options, data: str, rate: int, seconds: float, ticker: Ticker | None
 ) -> Sample:
     arguments = f"write {data} --clients 50 --pipeline 1 --rate {rate} --seconds {seconds}"
     return storage_load(servers, options, arguments, ticker)
@@ -88,3 +89,33 @@ def tail(options: Options) -> Rows:
                 servers.place_clients()
                 storage_load(servers, options, f"fill {data}")
             yield from Comparison(options, group).row(name, measure, group)
+
+
+def scrub(options: Options) -> Rows:
+    """Latency of steady SETs with and without a scrub at the default rate."""
+    data = f"--keys {options.size(10_000_000, 2_000_000)} --size 64"
+
+    def is_scrubbing(servers: Servers) -> bool:
+        return read_info(servers.port, "scrub_in_progress", "persistence") == 1
+
+    def measure(servers: Servers) -> Sample:
+        sample = overwrite(servers, options, data, RATE, options.duration(10, 3), None)
+        return {metric: sample[metric] for metric in QUANTILES.values()}
+
+    def run_phases(servers: Servers) -> Phases:
+        with servers:
+            storage_load(servers, options, f"fill {data} --clients 4 --pipeline 32")
+            servers.settle()
+            for _ in range(options.rounds):
+                yield "no scrub", measure(servers)
+                try_call(servers.port, "KV.REPAIR SCRUB")
+                sample = measure(servers)
+                if not is_scrubbing(servers):
+                    raise RuntimeError("the scrub has ended before the measurement")
+                yield "scrubbing", sample
+                try_call(servers.port, "CONFIG SET scrub-rate 0")
+                while is_scrubbing(servers):
+                    time.sleep(0.1)
+                try_call(servers.port, "CONFIG SET scrub-rate 16mb")
+
+    yield from take_turns(lineup(options), run_phases, 1)

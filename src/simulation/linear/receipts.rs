@@ -197,9 +197,12 @@ fn slow_election_is_only_a_pause() {
             pause(50);
             slow.iter().for_each(|&node| cluster.set_sync_delay_ms(node, delay_ms));
             cluster.kill(leader);
-            pause(6_000);
+            pause(2_000);
+            let mut later = connect(&cluster, origin);
+            send(&mut later, "INCR other");
+            pause(4_000);
             slow.iter().for_each(|&node| cluster.set_sync_delay_ms(node, 0));
-            assert_eq!(receive(&mut client), ":2");
+            assert_eq!([receive(&mut client), receive(&mut later)], [":2", ":1"]);
             assert_eq!(counts(&cluster, origin), [1, 0, 0]);
         }
     });

@@ -10,6 +10,7 @@ use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 
 use super::data_loss::fill_disk;
+use super::memory_limits::info_field;
 use super::{EVENTUAL, QUORUM, random_text, run, run_each, settle, slow_down_links, start};
 
 /// n1 grants a lock that only n3 learns of, and fails. n2 must not grant it again.
@@ -271,5 +272,20 @@ fn successor_knows_all_locks_although_both_survivors_are_far_behind() {
                 assert_eq!(run(cluster, 2, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
             }
         }
+    });
+}
+
+#[test]
+fn coordinator_without_enough_replicas_says_that_it_lacks_the_proof() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let waivers = |cluster: &Cluster| cluster.log_text(3).matches("without proof").count();
+        cluster.kill(1);
+        settle();
+        assert_eq!(waivers(cluster), 0);
+        cluster.kill(2);
+        settle();
+        assert_eq!(waivers(cluster), info_field(cluster, 3, "proofs_waived"));
+        assert!(cluster.log_text(3).contains("it reaches too few replicas"));
     });
 }

@@ -257,6 +257,9 @@ fn replica_that_is_far_behind_counts_when_another_fails() {
             assert_eq!(run(cluster, 3 - failing, "SET key 1"), Value::ok());
             assert_eq!(run(cluster, 3, "STRLEN page:599"), Value::Integer(100_000));
             assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+            let began = Instant::now();
+            assert_eq!(try_run(cluster, 3, "STRLEN page:598"), Value::Integer(100_000));
+            assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
             cluster.launch(failing);
             await_equal(cluster);
         }
