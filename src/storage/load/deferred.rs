@@ -98,6 +98,7 @@ impl DeferredFrames {
 /// The disk fails, or has no space for the values that do not fit in memory.
 pub fn replay_deferred(log: &Log, store: &Store, report: &mut RecoveryReport) -> io::Result<()> {
     let DeferredFrames(queues) = std::mem::take(&mut report.deferred);
+    queues.keys().for_each(|&vnode| store.mark_deferred(vnode));
     let (count, begun) = (queues.len(), Instant::now());
     for (done, (vnode, FrameQueue { mut blocks, last })) in queues.into_iter().enumerate() {
         if done.is_multiple_of(count.div_ceil(4)) {

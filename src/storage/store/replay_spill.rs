@@ -39,18 +39,21 @@ impl Store {
         self.exceeds_budget() && is_full()
     }
 
+    /// Keeps sweeps from appending to a vnode, until it is [complete](Self::spill_replayed).
+    pub(crate) fn mark_deferred(&self, vnode: VnodeId) {
+        self.state(vnode).has_deferred_frames = true;
+    }
+
     /// Spills the values of a vnode whose replay is complete, as far as the budget requires.
     pub(crate) fn spill_replayed(&self, vnode: VnodeId) {
         let Some(log) = self.log() else { return };
         let mut buckets_left = self.write(vnode, UnixMs(0), |keys| {
-            keys.vnode.idle_buckets = 0;
+            (keys.vnode.has_deferred_frames, keys.vnode.idle_buckets) = (false, 0);
             PASSES * keys.table.buckets()
         });
         while buckets_left > 0 && self.used() > self.spill_limit() && log.write_error().is_none() {
-            self.set_replaying(false);
             let swept =
                 self.write(vnode, UnixMs(0), |keys| keys.sweep(STEP_BUCKETS, 0, (true, false)));
-            self.set_replaying(true);
             // The caller learns of a failure from the log.
             let _ = write_out(log, vnode);
             buckets_left = if swept.idle { 0 } else { buckets_left.saturating_sub(swept.scanned) };

@@ -601,7 +601,8 @@ impl VnodeWrite<'_> {
             }
             match decide_spill(block, before, journal) {
                 SpillDecision::Keep => continue,
-                SpillDecision::Append if store.is_replaying() => continue,
+                SpillDecision::Append if self.vnode.has_deferred_frames => continue,
+                SpillDecision::Append if store.is_replaying() && !appends => continue,
                 // The vnode is not idle: the disk may have space at the next pass.
                 SpillDecision::Append
                     if !appends || !store.has_space_for(journal.vnode, before.bytes) => {}
