@@ -36,6 +36,7 @@ mod recover;
 mod redis_files;
 mod regions;
 mod repair;
+mod restart;
 mod restore;
 mod scrub;
 pub mod serve;

@@ -2,10 +2,9 @@
 
 use std::cell::Cell;
 use std::io::{self, IsTerminal, Read, Write};
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::process::{self, ExitCode};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use kvorum_config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use kvorum_config::error::SetupError;
 use kvorum_config::keywords::LogFormat;
 use kvorum_config::memory_limit::container_limit;
+use kvorum_config::runtime_changes::RuntimeChanges;
 use kvorum_config::settings::Settings;
 use kvorum_meta::persistent_state::PersistentState;
 use kvorum_net::listener::Listener;
@@ -56,7 +56,7 @@ use super::client_tls;
 use super::peer_secrets::{accepted_secrets, cluster_identity};
 use super::pre_join::{self, PreJoinState};
 use super::redis_files::StartupImport;
-use super::{join, regions};
+use super::{join, regions, restart};
 
 /// How many ready tasks a thread polls before it checks for new I/O events. Two for each of sixty
 /// sessions: one to run a command and one to reply.
@@ -67,6 +67,7 @@ const RESTART_REASON: &str = "restarting internally";
 
 /// Runs a node until it is stopped.
 pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
+    let resumed = restart::resume(&mut settings);
     // Report absolute paths, whatever the working directory.
     make_absolute(&mut settings.data_dir);
     if let Some(file) = &mut settings.config {
@@ -94,10 +95,10 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
         .thread_stack_size(STACK_SIZE)
         .enable_all()
         .build();
-    let outcome = runtime.and_then(|runtime| run_to_end(runtime, serve(&settings)));
+    let outcome = resumed.and(runtime).and_then(|runtime| run_to_end(runtime, serve(&settings)));
     let outcome = outcome.and_then(|action| match action {
         ExitAction::Stop => Ok(()),
-        ExitAction::Restart => Err(exec_self()),
+        ExitAction::Restart(changes) => Err(restart::exec_self(&changes)),
     });
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -132,17 +133,7 @@ pub enum ExitAction {
     /// The process ends.
     Stop,
     /// The data directory has changed in a way that only a new process can apply, or a page is lost.
-    Restart,
-}
-
-/// Replaces this process by a new run of the program with the same arguments. Returns only on
-/// failure.
-fn exec_self() -> io::Error {
-    let program = match std::env::current_exe() {
-        Ok(program) => program,
-        Err(why) => return why,
-    };
-    process::Command::new(program).args(std::env::args_os().skip(1)).exec()
+    Restart(RuntimeChanges),
 }
 
 fn init_logging(settings: &Settings) {
@@ -216,7 +207,7 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     spawn(output_limit::enforce_soft_limit_loop(server.clone()));
     let (stop, stopping) = watch::channel(false);
     let serving = spawn(server.clone().serve(clients, TaskThread::start("standby")?, stopping));
-    let (mut stop_reason, action) = (pin!(stop_requested(&server, signals)), Cell::new(None));
+    let (mut stop_reason, is_stopping) = (pin!(stop_requested(&server, signals)), Cell::new(false));
     let run = async {
         let why = tokio::select! {
             biased;
@@ -228,11 +219,7 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
             }
         };
         info!("shutting down: {why}");
-        action.set(Some(if why == RESTART_REASON {
-            ExitAction::Restart
-        } else {
-            ExitAction::Stop
-        }));
+        is_stopping.set(why != RESTART_REASON);
         admin.detach();
         node.leave().await;
         stop.send_replace(true);
@@ -246,7 +233,10 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
         }
         ended = run => ended?,
     }
-    Ok(action.take().unwrap_or(ExitAction::Restart))
+    Ok(match is_stopping.get() {
+        true => ExitAction::Stop,
+        false => ExitAction::Restart(RuntimeChanges::of(&server.current_settings())),
+    })
 }
 
 /// Prepares the start that rebuilds the pages. No orderly shutdown is possible, since the work that

@@ -26,6 +26,7 @@ pub mod redis_conf;
 mod replace_file;
 pub mod resolve;
 pub mod rewrite;
+pub mod runtime_changes;
 pub mod secret;
 pub mod settings;
 pub mod source;

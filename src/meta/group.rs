@@ -99,6 +99,8 @@ pub struct MetaGroup {
     /// The version of the users in the last applied entry. Every member has it before it applies
     /// the next entry, so only this version can be the base of a delta.
     logged_users_version: Option<u64>,
+    /// The term of the last entry that this process has applied.
+    applied_term: Option<Term>,
     /// The epoch that this member routes by.
     applied_epoch: Epoch,
     /// The newest topology on this member's disk, from any source.
@@ -168,6 +170,7 @@ impl MetaGroup {
             me,
             users: Arc::new(payload.users.unwrap_or_default()),
             logged_users_version: None,
+            applied_term: None,
             is_provisional: persisted.log.last() == LogId::default(),
             raft: Raft::new(me, persisted.hard_state, persisted.log, timing, seed, now),
             // Upper bound on how long a candidate waits for votes.
@@ -212,6 +215,12 @@ impl MetaGroup {
     /// The newest users known to be committed.
     pub fn users(&self) -> &Arc<UserDocument> {
         &self.users
+    }
+
+    /// Whether it has applied all that was committed before the present leader's term. Until then,
+    /// its own log may have newer users.
+    pub fn has_caught_up(&self) -> bool {
+        self.leader().is_some() && self.applied_term == Some(self.raft.hard_state().term)
     }
 
     /// Takes committed users from any source. Returns whether they are newer.
@@ -636,6 +645,7 @@ impl MetaGroup {
     }
 
     fn apply(&mut self, index: LogIndex, entry: &LogEntry, out: &mut Ready) {
+        self.applied_term = Some(entry.term);
         let log_id = LogId { term: entry.term, index };
         let is_ours = self.proposal.as_ref().is_some_and(|proposed| proposed.log_id.index <= index);
         let proposed = if is_ours { self.proposal.take() } else { None };

@@ -39,6 +39,8 @@ struct UserSources {
     file_change: Option<(u64, UserChange)>,
     password: Option<PasswordHash>,
     is_current: bool,
+    /// Whether the stored users were lost, and no committed ones have arrived since.
+    is_lost: bool,
 }
 
 /// The users and the security logs of a node.
@@ -107,15 +109,18 @@ impl AccessControl {
                 return false;
             }
             self.audit.record_users(&sources.document, document);
-            sources.document = document.clone();
+            (sources.document, sources.is_lost) = (document.clone(), false);
             sources.file_change.take_if(|(base, _)| *base != document.version);
             true
         });
     }
 
-    /// Starts from the users on disk, and puts a change from the ACL file in force.
-    pub(crate) fn load(&self, document: UserDocument, file_change: Option<UserChange>) {
+    /// Starts from the users on disk, `None` if they are lost, and puts a change from the ACL file in
+    /// force.
+    pub(crate) fn load(&self, document: Option<UserDocument>, file_change: Option<UserChange>) {
         self.update(|sources| {
+            sources.is_lost = document.is_none();
+            let document = document.unwrap_or_default();
             sources.file_change = file_change.map(|change| (document.version, change));
             sources.document = Arc::new(document);
             true
@@ -142,7 +147,9 @@ impl AccessControl {
             Arc::new(change.apply(&sources.document, None).expect("checked at the start"))
         });
         let document = with_file.unwrap_or_else(|| sources.document.clone());
-        let table = self.table().successor(document, sources.password, sources.is_current);
+        let is_current = sources.is_current && !sources.is_lost;
+        let mut table = self.table().successor(document, sources.password, is_current);
+        table.is_lost = sources.is_lost;
         // A session that the signal wakes looks only at the generation, and is not woken again.
         self.table.send_modify(|current| {
             self.generation.store(table.generation, Ordering::Release);

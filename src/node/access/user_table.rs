@@ -19,13 +19,21 @@ pub struct UserTable {
     /// Whether the node has compared its users with its peers' since it started. Until then they
     /// may include a deleted one.
     is_current: bool,
+    /// Whether the node has lost the users that it had. It then decides no login.
+    pub(super) is_lost: bool,
 }
 
 impl Default for UserTable {
     fn default() -> UserTable {
         let mut users = SharedMap::default();
         users.set(DEFAULT_USER, Some(Arc::new(User::unrestricted())));
-        UserTable { generation: 0, document: Arc::default(), users, is_current: false }
+        UserTable {
+            generation: 0,
+            document: Arc::default(),
+            users,
+            is_current: false,
+            is_lost: false,
+        }
     }
 }
 
@@ -68,7 +76,7 @@ impl UserTable {
         }
         let default = with_password(stored_default(&document), password);
         users.set(DEFAULT_USER, Some(Arc::new(default)));
-        UserTable { generation: self.generation + 1, document, users, is_current }
+        UserTable { generation: self.generation + 1, document, users, is_current, is_lost: false }
     }
 
     /// The user of this name.
@@ -101,6 +109,11 @@ impl UserTable {
         self.is_current
     }
 
+    /// Whether the node has lost its users, and has not got them back.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
     /// The user `name` of `earlier`, unless it has been deleted since, even if it was made again.
     pub fn find_same(&self, name: &[u8], earlier: &UserTable) -> Option<&Arc<User>> {
         let created = |table: &UserTable| table.document.users().get(name).map(|user| user.created);
@@ -114,7 +127,7 @@ impl UserTable {
 
     /// Whether a login as `name` can be decided now.
     pub fn can_decide(&self, name: &[u8]) -> bool {
-        self.is_current || name == DEFAULT_USER && self.is_default_local()
+        self.is_current || name == DEFAULT_USER && self.is_default_local() && !self.is_lost
     }
 
     /// The user `name`, if it may log in now.

@@ -434,7 +434,9 @@ impl TopologyService {
             if self.engine.node_state.incarnation().start != start {
                 return;
             }
-            self.access.on_document(group.users());
+            if group.has_caught_up() || !self.access.table().is_lost() {
+                self.access.on_document(group.users());
+            }
             out.messages.iter().for_each(|(to, message)| self.send_meta_message(*to, message));
             for (number, answer) in out.responses {
                 if let Some(sender) = waiting.remove(&number) {

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Invariant: a starting node accepts no login by the users on its disk before it has compared them
-//! with those of the peers that it can reach.
+//! with those of the peers that it can reach. If it has lost them, it accepts none at all until a peer
+//! or the metadata group has supplied them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -81,7 +82,14 @@ impl TopologyService {
         }
         *self.users.reported.lock() = stored.version;
         *self.users.unrecorded_file.lock().await = file;
-        self.access.load(stored, change);
+        let is_lost = node_state.has_lost_users();
+        if is_lost {
+            warn!(
+                "the stored users are lost; nobody can log in until a peer or the metadata group \
+                 supplies them, or else an ACL file"
+            );
+        }
+        self.access.load((!is_lost).then_some(stored), change);
         if is_alone {
             self.access.set_current();
         }

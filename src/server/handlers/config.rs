@@ -16,6 +16,7 @@ use kvorum_command::spec::handler::Config;
 use kvorum_command::spec::parse::is_keyword;
 use kvorum_config::descriptor::SettingDescriptor;
 use kvorum_config::rewrite::rewrite;
+use kvorum_config::runtime_changes::RuntimeChanges;
 use kvorum_config::settings::{SETTINGS, Settings};
 use kvorum_config::tls::TlsSettings;
 use kvorum_config::tuning::{TUNING, TuningParameter};
@@ -42,7 +43,7 @@ pub(crate) fn run(
     match what {
         Config::Get => {
             let cluster_enabled = ServerIdentity::of(server, &session.client).is_cluster_enabled();
-            get(&Settings { cluster_enabled, ..current_settings(server) }, &args[2..], out)
+            get(&Settings { cluster_enabled, ..server.current_settings() }, &args[2..], out)
         }
         Config::Set => match set(server, &args[2..]) {
             Ok(()) => {
@@ -74,11 +75,13 @@ pub(crate) fn run(
     }
 }
 
-/// This node's settings, with those that CONFIG SET on another node may have changed.
-fn current_settings(server: &Server) -> Settings {
-    let notify_keyspace_events = server.node.pubsub.notify_classes();
-    let maxmemory_policy = server.node.limiter.settings.configured_policy();
-    Settings { notify_keyspace_events, maxmemory_policy, ..(*server.settings()).clone() }
+impl Server {
+    /// This node's settings, with those that CONFIG SET on another node may have changed.
+    pub fn current_settings(&self) -> Settings {
+        let notify_keyspace_events = self.node.pubsub.notify_classes();
+        let maxmemory_policy = self.node.limiter.settings.configured_policy();
+        Settings { notify_keyspace_events, maxmemory_policy, ..(*self.settings()).clone() }
+    }
 }
 
 /// Writes the settings that CONFIG SET has set into the configuration file.
@@ -86,15 +89,11 @@ fn rewrite_file(server: &Server) -> Result<(), String> {
     // The disk may be slow, and of two rewrites the later must read the later settings.
     block_in_place(|| {
         let _one = server.config_file_lock.lock();
-        let settings = current_settings(server);
+        let settings = server.current_settings();
         let path =
             settings.config.as_ref().ok_or("ERR The server is running without a config file")?;
-        let values: Vec<_> = SETTINGS
-            .iter()
-            .filter(|descriptor| settings.set_at_runtime.contains(descriptor.name))
-            .map(|descriptor| (descriptor, (descriptor.print)(&settings)))
-            .collect();
-        rewrite(path, &values).map_err(|why| format!("ERR Rewriting config file: {why}"))
+        rewrite(path, RuntimeChanges::of(&settings).values())
+            .map_err(|why| format!("ERR Rewriting config file: {why}"))
     })
 }
 

@@ -63,14 +63,17 @@ struct Host {
 }
 
 impl Host {
-    fn start(self: &Rc<Host>, settings: Settings) {
+    fn start(self: &Rc<Host>, mut settings: Settings) {
         let host = self.clone();
         let process = simulator::start_process(self.machine.clone(), async move {
             let outcome = serve(&settings).await;
             host.end_process(ExitStatus::from_raw(i32::from(outcome.is_err()) << 8));
             match outcome {
                 Ok(ExitAction::Stop) => {}
-                Ok(ExitAction::Restart) => host.start(settings),
+                Ok(ExitAction::Restart(changes)) => {
+                    changes.apply(&mut settings).expect("they were valid");
+                    host.start(settings);
+                }
                 Err(why) => error!("{} cannot serve: {why}", settings.node),
             }
         });

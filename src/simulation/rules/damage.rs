@@ -155,6 +155,20 @@ fn damage_anywhere_in_the_log_of_one_node_is_repaired() {
 }
 
 #[test]
+fn valid_frames_in_the_place_of_others_cost_no_value() {
+    simulate(|| {
+        for level in LEVELS {
+            let mut data = Data::new(3, level, COLD);
+            let [from, to] = [140, 110].map(|nth| &data.values[nth].as_bytes()[..32]);
+            data.cluster.misdirect_write(data.coordinator(), from, to, 30_000);
+            data.scrub();
+            settle();
+            data.assert_repaired();
+        }
+    });
+}
+
+#[test]
 fn damage_in_any_other_file_of_one_node_is_repaired() {
     simulate(|| {
         for level in LEVELS {

@@ -179,6 +179,54 @@ fn start_or_repair(cluster: &mut Cluster, name: &str, intact: &[u8]) {
 }
 
 #[test]
+fn node_that_has_lost_its_users_lets_nobody_in() {
+    use FileFault::{Flipped, Removed};
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "");
+        run(cluster, 1, "ACL SETUSER earlier");
+        run(cluster, 1, "ACL SETUSER default resetkeys");
+        settle();
+        (1..=3).for_each(|node| stop(cluster, node, fastrand::bool()));
+        [Removed, Flipped][fastrand::usize(..2)].apply(cluster, 3, "users");
+        for has_group in [true, false] {
+            if !has_group {
+                Removed.apply(cluster, 3, "group");
+            }
+            cluster.launch(3);
+            settle();
+            for command in ["GET key", "CONFIG SET timeout 7"] {
+                assert_eq!(try_run(cluster, 3, command).error_code(), Some("LOADING"), "{command}");
+            }
+            cluster.kill(3);
+        }
+        [3, 1].into_iter().for_each(|node| cluster.launch(node));
+        await_denial(cluster, 3);
+    });
+}
+
+#[test]
+fn single_node_takes_its_lost_users_from_the_metadata_group() {
+    simulate(|| {
+        let cluster = &mut super::Level::Quorum.start(1, "");
+        run(cluster, 1, "ACL SETUSER earlier");
+        run(cluster, 1, "ACL SETUSER default resetkeys");
+        stop(cluster, 1, fastrand::bool());
+        FileFault::Removed.apply(cluster, 1, "users");
+        cluster.launch(1);
+        await_denial(cluster, 1);
+    });
+}
+
+/// Waits until the user `default` is in force that may use no key. No read may succeed before.
+fn await_denial(cluster: &Cluster, node: usize) {
+    until("the users are back", WITHIN, || match try_run(cluster, node, "GET key") {
+        Value::Error(why) if why.starts_with("NOPERM") => Ok(()),
+        Value::Error(why) => Err(why),
+        reply => panic!("a client has read {reply:?}"),
+    });
+}
+
+#[test]
 fn damaged_or_older_metadata_file_costs_the_other_nodes_nothing() {
     use FileFault::{Emptied, Flipped, Halved, Removed};
     const FILES: [&str; 8] =

@@ -260,6 +260,21 @@ impl Cluster {
         }
     }
 
+    /// Writes the `len` bytes that begin with `from` over those that begin with `to`, in every file
+    /// that has both.
+    pub(crate) fn misdirect_write(&self, node: usize, from: &[u8], to: &[u8], len: usize) {
+        let disk = self.disk(node);
+        for path in disk.paths() {
+            let file = disk.bytes(&path).unwrap_or_default();
+            let [from, to] = [from, to].map(|bytes| memchr::memmem::find(&file, bytes));
+            let Some((from, to)) = from.zip(to) else { continue };
+            for (at, (new, old)) in (to..to + len).zip(file[from..].iter().zip(&file[to..])) {
+                let bits = (0..8).filter(|bit| (new ^ old) >> bit & 1 == 1);
+                bits.for_each(|bit| disk.flip(&path, 8 * at as u64 + bit));
+            }
+        }
+    }
+
     /// Damages a random place of a segment or key file, half of the time near one of its ends.
     pub(crate) fn damage_log(&self, node: usize, damage: Damage) {
         let disk = self.disk(node);

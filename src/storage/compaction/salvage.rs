@@ -1,7 +1,7 @@
 //! Lets compaction pass a damaged segment.
 //!
 //! The scan has moved the keys of all intact frames. Whose the damaged ones were is unknown, so every
-//! key of their vnodes that may still depend on the segment is logged again from memory. A cold one is
+//! key of the lane that may still depend on the segment is logged again from memory. A cold one is
 //! loaded first, which has it [repaired](crate::store::damage) if its frame is among the damaged.
 //!
 //! Invariant: the segment stays for as long as a key's only value is in it, even an unreadable one.

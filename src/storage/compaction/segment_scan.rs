@@ -255,10 +255,11 @@ impl SegmentScan {
     fn fill(&mut self, store: &Store, log: &Log) -> io::Result<bool> {
         let SegmentScan { lane, batch, scan, cleared, segment, is_lossy, salvage, .. } = self;
         batch.clear();
-        let mut on_damage = |offset, suspect: AffectedVnodes| {
+        let mut on_damage = |offset| {
             if !*is_lossy {
                 store.damage.record_segment(*lane, segment.number);
-                salvage.record(offset, suspect.in_lane(log.layout(), *lane as u16));
+                // After a misdirected write, valid frames beside the damage stand for others.
+                salvage.record(offset, AffectedVnodes::Lane.in_lane(log.layout(), *lane as u16));
             }
         };
         let wanted = |header: &WalFrameHeader| {
@@ -290,13 +291,16 @@ impl SegmentScan {
                         }
                     }
                 }
-                ScanItem::Corrupt { range, suspect } => on_damage(range.start, suspect),
+                ScanItem::Corrupt { range, .. } => on_damage(range.start),
                 ScanItem::End => break,
             }
         }
         // The file may have been truncated.
-        if batch.frames.is_empty() && scan.position() < segment.len {
-            on_damage(scan.position(), AffectedVnodes::Lane);
+        // Or a read has found a valid frame in the place of another.
+        if batch.frames.is_empty()
+            && (scan.position() < segment.len || store.damage.has_segment(*lane, segment.number))
+        {
+            on_damage(scan.position());
         }
         batch.order.sort_unstable();
         Ok(!batch.is_done())

@@ -107,11 +107,17 @@ pub fn replay_deferred(log: &Log, store: &Store, report: &mut RecoveryReport) ->
                 100 * done / count
             );
         }
+        let mut next_sweep = 0;
         for block in std::iter::from_fn(|| blocks.pop()).chain([last]) {
             let mut items = Cursor::new(&block);
             while !items.is_empty() {
                 replay_item(log, store, vnode, &mut items, report)?;
-                store.spill_if_needed(UnixMs(0));
+                // No sweep can spill this vnode's changed values yet, and each would visit them all.
+                if store.used() >= next_sweep {
+                    store.spill_if_needed(UnixMs(0));
+                    let excess = store.used().saturating_sub(store.spill_limit());
+                    next_sweep = if excess > 0 { store.used() + excess / 8 } else { 0 };
+                }
             }
         }
         report.hlc_max = report.hlc_max.max(store.hlc(vnode));

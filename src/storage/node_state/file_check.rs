@@ -103,6 +103,7 @@ pub(super) fn check_files(dir: &Path, state: &mut NodeStateFile) -> io::Result<D
         if is_unreadable {
             local_disk().rename(&dir.join(name), &dir.join(format!("{name}.damaged")))?;
             damaged.insert(name.to_owned());
+            state.directory.files.insert(name.to_owned());
         }
     }
     if restore_topology(dir, state, group.and_then(Result::ok))? {

@@ -153,7 +153,9 @@ impl NodeState {
         }
         let met = peer_incarnations::read(dir)?;
         let mut directory = before.as_ref().map(|old| old.directory.clone()).unwrap_or_default();
-        directory.files = lasting_files_in(dir);
+        // Lost users stay lost over any number of starts.
+        directory.files.retain(|name| name == user_files::UserFile::Users.name());
+        directory.files.extend(lasting_files_in(dir));
         if before.is_none() {
             directory.topology_epoch = topology_file::read(dir)?.map_or(0, |it| it.epoch().0);
         }

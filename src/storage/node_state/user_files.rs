@@ -13,6 +13,8 @@ use kvorum_base::journal::{decode_frames, encode_frame};
 use kvorum_base::wire::Cursor;
 use kvorum_meta::users::{UserDelta, UserDocument};
 
+use crate::log::disk::local_disk;
+
 use super::{NodeState, append, read_file, replace_private, with_path};
 
 const HEAD: &[u8] = b"kvorum-users 1\n";
@@ -58,6 +60,15 @@ impl NodeState {
         Ok(file.read(&self.dir)?.unwrap_or_default())
     }
 
+    /// Whether the directory has had users, and no longer has their file.
+    pub fn has_lost_users(&self) -> bool {
+        self.has_had_users() && !local_disk().exists(&self.dir.join(UserFile::Users.name()))
+    }
+
+    fn has_had_users(&self) -> bool {
+        self.with_state(|state| state.directory.files.contains(UserFile::Users.name()))
+    }
+
     /// Updates `file`, atomically and durably. `stored` is what the caller's last call wrote, if
     /// that succeeded.
     ///
@@ -75,6 +86,11 @@ impl NodeState {
         match stored.and_then(|stored| users.delta_since(stored)) {
             Some(delta) => append(&self.dir, file.name(), &encode_frame(&delta.to_bytes())),
             None => file.write(&self.dir, users),
+        }?;
+        match file {
+            // Every update of the state records the files that exist.
+            UserFile::Users if !self.has_had_users() => self.update(|_| ()),
+            _ => Ok(()),
         }
     }
 }

@@ -145,6 +145,11 @@ impl DamageLog {
         !self.state.lock().segments.is_empty()
     }
 
+    /// Whether this one is.
+    pub(crate) fn has_segment(&self, lane: usize, number: u32) -> bool {
+        self.state.lock().segments.contains(&(lane, number))
+    }
+
     /// The newest damaged segment of a lane. Those before `oldest` have been removed.
     pub(crate) fn last_segment(&self, lane: usize, oldest: u32) -> Option<u32> {
         let segments = &mut self.state.lock().segments;

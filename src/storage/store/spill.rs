@@ -189,7 +189,7 @@ impl SpillState {
 impl Store {
     /// The memory above which values are spilled; 0 if unlimited. Where eviction keeps the budget,
     /// that is only for what it has not removed yet, or if the process is too large all the same.
-    pub(super) fn spill_limit(&self) -> usize {
+    pub(crate) fn spill_limit(&self) -> usize {
         match self.eviction.replaces_spilling() && self.sweep.has_budget() {
             true => {
                 let budget = self.sweep.budget();

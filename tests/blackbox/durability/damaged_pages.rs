@@ -57,6 +57,7 @@ fn process_outlives_a_bad_block_and_a_ruined_page_file() {
     damage_pages(&process_id, 100_000);
     check_fields(&mut client).expect("no error on the same connection");
 
+    assert_eq!(client.run("CONFIG SET timeout 777").unwrap(), Value::ok());
     damage_pages(&process_id, 1_000);
     assert!(check_fields(&mut client).is_err(), "the node has not restarted");
     let mut client = until("the node serves again", WITHIN, || {
@@ -64,4 +65,5 @@ fn process_outlives_a_bad_block_and_a_ruined_page_file() {
         check_fields(&mut client).map(|()| client)
     });
     assert_eq!(client.info("server", "process_id").unwrap(), process_id);
+    assert!(client.run("CONFIG GET timeout").unwrap().text().contains("777"));
 }
