@@ -205,7 +205,9 @@ impl PeerStateMachine {
     /// to, or the two would use different coordinators. `is_doubted`: no recent heartbeat has
     /// arrived here.
     pub fn on_declared_dead_elsewhere(&mut self, is_doubted: bool, now: MonotonicMs) {
-        if is_doubted || !self.linked || self.suspicion != Suspicion::None {
+        // A link that is newer than the goodbye leads to the next process, and the verdict is late.
+        let has_returned = self.linked && self.suspicion == Suspicion::Left;
+        if !has_returned && (is_doubted || !self.linked || self.suspicion != Suspicion::None) {
             self.declared_dead = true;
             self.reevaluate(now);
         }
@@ -312,6 +314,16 @@ mod tests {
             peer.on_link_lost(now);
             assert_eq!(peer.needs_failover(before), is_eligible || !is_lossy);
         }
+    }
+
+    #[test]
+    fn late_verdict_spares_the_process_that_follows_a_goodbye() {
+        let mut peer = up();
+        peer.on_suspicion(Suspicion::Left, T);
+        peer.on_goodbye(T);
+        peer.on_link_up(2, false, later(500));
+        peer.on_declared_dead_elsewhere(true, later(600));
+        assert_eq!(peer.status(), Returning);
     }
 
     #[test]

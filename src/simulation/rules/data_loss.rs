@@ -156,12 +156,11 @@ pub(super) fn fill_disk(cluster: &Cluster, full: usize, writer: usize) {
     run_each(cluster, writer, 0..8, &format!("KV.QUORUM W 1 SET filler:# {value}"));
     cluster.set_disk_full(full, true);
     let has_failed = |nth: usize| {
-        // It logs the value again, and may use the reserve.
-        try_run(
-            cluster,
-            writer,
-            &format!("KV.QUORUM W 1 EXPIRE filler:{} {}", nth % 8, 100_000 + nth),
-        );
+        let write = |words: String| try_run(cluster, writer, &format!("KV.QUORUM W 1 {words}"));
+        if write(format!("SET filler:{} {value}", nth % 8)).error_code().is_some() {
+            // It may use the reserve.
+            write(format!("EXPIRE filler:{} {}", nth % 8, 100_000 + nth));
+        }
         cluster.log_text(full).contains("WAL is not writable; rejecting")
     };
     assert!((0..10_000).any(has_failed), "n{full} still writes");
