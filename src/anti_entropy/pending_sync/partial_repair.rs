@@ -227,16 +227,23 @@ impl PendingSync {
         self.is_far_behind
     }
 
-    /// Whether this node is returning, a neighbour is dead, and another can coordinate.
+    /// Whether this node is returning, a neighbour is dead or lags, and another can coordinate.
     fn is_needed(&self) -> bool {
         let remote = &self.quorums.remote.peers;
         let local = || self.peers.iter().filter(|(it, _)| !remote.contains_key(it)).map(|it| it.1);
         let is_dead = |state: &PeerSync| matches!(state.stream, StreamState::DeclaredDead { .. });
+        // With regions it compares with each neighbour, and one of them may take minutes longer.
+        let has_laggard = || {
+            !remote.is_empty()
+                && local().any(|state| state.can_coordinate() && state.unsettling.is_empty())
+                && local().any(|state| !state.unsettling.is_empty())
+                && !local().any(PeerSync::has_dropped_writes)
+        };
         self.is_returning
             && self.may_end_return()
             && self.recovery.is_eligible()
             && !self.wal_unwritable
-            && local().any(is_dead)
+            && (local().any(is_dead) || has_laggard())
             && local().any(PeerSync::can_coordinate)
             && local().all(|state| is_dead(state) || state.stream == StreamState::CaughtUp)
             && !self.other_replicas.keys().any(|&vnode| self.waits_for_other_regions(vnode))
