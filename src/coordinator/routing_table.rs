@@ -62,6 +62,7 @@ struct MemberView {
     /// Whether it reports that its WAL is not writable.
     is_log_failing: AtomicBool,
     is_low_on_space: AtomicBool,
+    awaits_compaction: AtomicBool,
     /// Whether a request to it is overdue.
     is_slow: AtomicBool,
     /// Whether it agrees to the `together` layout.
@@ -120,6 +121,7 @@ impl MemberView {
             hints_full: AtomicBool::new(false),
             is_log_failing: AtomicBool::new(false),
             is_low_on_space: AtomicBool::new(false),
+            awaits_compaction: AtomicBool::new(false),
             is_slow: AtomicBool::new(false),
             allows_together: AtomicBool::new(true),
             region: AtomicU8::new(0),
@@ -134,6 +136,7 @@ impl MemberView {
         hints_full.store(false, Ordering::Release);
         self.is_log_failing.store(false, Ordering::Release);
         self.is_low_on_space.store(false, Ordering::Release);
+        self.awaits_compaction.store(false, Ordering::Release);
         is_slow.store(false, Ordering::Release);
         allows_together.store(true, Ordering::Release);
     }
@@ -473,6 +476,16 @@ impl RoutingTable {
     /// Whether a member reports that.
     pub fn is_low_on_space(&self, member: MemberIndex) -> bool {
         self.member(member).is_low_on_space.load(Ordering::Acquire)
+    }
+
+    /// Records whether deletes have taken all of that reserve that compaction can spare.
+    pub fn set_awaits_compaction(&self, member: MemberIndex, awaits: bool) {
+        self.member(member).awaits_compaction.store(awaits, Ordering::Release);
+    }
+
+    /// Whether a member reports that.
+    pub fn awaits_compaction(&self, member: MemberIndex) -> bool {
+        self.member(member).awaits_compaction.load(Ordering::Acquire)
     }
 
     /// The other replicas that are linked, but cannot write. Each has what it has acknowledged, so it

@@ -219,8 +219,8 @@ fn groups_lost(facts: &ClusterFacts, groups: &[(&GroupFacts, VoterCensus)]) -> P
     for (group, _) in groups.iter().filter(|(_, one)| one.voters == 1 && one.unreachable.is_empty())
     {
         problem = problem.advice(format!(
-            "If the only replica's log was damaged, keep its intact records: stop the node, rename \
-             linear/{}/old-TIME to log, and start it with --accept-damage yes.",
+            "If the only replica's log was damaged, restore a backup to an empty node. Or keep its \
+             intact records: stop the node, rename linear/{}/old-TIME to log, and start it with --accept-damage yes.",
             group.id.0
         ));
     }

@@ -22,7 +22,7 @@ fn files_damaged(node: NodeId, report: &HealthReport, has_peers: bool) -> Proble
     let files = report.damaged_files.join(", ");
     let summary = format!("Files of {node} were missing or damaged: {files}.");
     let repair = match (has_peers, report.restored_keys) {
-        (false, _) => "It writes their records again from memory.".to_owned(),
+        (false, _) => "It repairs them from their parity, or from memory.".to_owned(),
         (true, 0) => "Its peers restore what they have.".to_owned(),
         (true, count) => format!("Its peers restore what they have; keys so far: {count}."),
     };

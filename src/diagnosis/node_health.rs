@@ -146,8 +146,10 @@ impl NodeHealth<'_> {
         let (node, count) = (self.member.node(), self.report.unreadable_key_count);
         let keys = &self.report.unreadable_keys;
         let names = Vec::from_iter(keys.iter().map(|(_, name)| shell_word(name))).join(", ");
-        let more =
-            if count > keys.len() as u64 { format!(", among {count}") } else { String::new() };
+        let more = match count > keys.len() as u64 {
+            true => format!(", among at least {count}"),
+            false => String::new(),
+        };
         let summary =
             format!("{node} cannot read the damaged values of these keys: {names}{more}.");
         let mut problem = Problem::new(ProblemKind::KeysUnreadable, Severity::Critical, summary)

@@ -113,7 +113,7 @@ impl DataLimiter {
         let (own, topology) = (self.engine.data_limits(), self.cluster.topology());
         self.executor.replication.maxmemory.store(own.memory, Ordering::Relaxed);
         self.poll_undersized(own.memory, limits.memory);
-        self.poll_disk_reserve();
+        self.engine.space_changed.notify_one();
         let groups = self.engine.attached();
         let engines = groups.iter().chain([&self.engine]);
         let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();

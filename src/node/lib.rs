@@ -278,6 +278,8 @@ impl Node {
         self.engine.store.damage.set_repairer(&self.engine.damage_found);
         spawn(self.repair.clone().damage_loop());
         spawn(self.engine.clone().scrub_loop());
+        let limiter = self.limiter.clone();
+        spawn(async move { limiter.disk_reserve_loop().await });
         let freeing = self.engine.clone();
         spawn(async move { freeing.lazy_free_loop().await });
         let compressing = self.engine.clone();

@@ -778,6 +778,10 @@ impl Node {
         self.cluster.routes.set_hints_full(peer, status.is_full);
         self.cluster.routes.set_log_failing(peer, status.is_log_failing);
         self.cluster.routes.set_low_on_space(peer, status.is_low_on_space);
+        self.cluster.routes.set_awaits_compaction(peer, status.awaits_compaction);
+        if status.is_low_on_space {
+            self.engine.space_changed.notify_one();
+        }
         self.cluster.set_far_behind(peer, status.repair.is_far_behind);
         let node = self.cluster.routes.node(peer);
         self.repair.pending_sync.update_for(0..0, |pending, out| {

@@ -382,6 +382,11 @@ impl Spec {
         self.key_specs.iter().any(KeySpec::is_derived)
     }
 
+    /// Whether it is FLUSHALL or FLUSHDB.
+    pub fn is_flush(&self) -> bool {
+        matches!(self.run, ExecKind::FanOut(FanOutCommand::Flush | FanOutCommand::FlushDb))
+    }
+
     /// Whether this request is a blind write, independent of the key's current state, so that a
     /// fallback replica without a copy of the key may run it.
     pub fn is_blind(&self, args: &[&[u8]]) -> bool {

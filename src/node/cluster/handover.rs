@@ -35,6 +35,7 @@ const FAR_BEHIND: u8 = 128;
 const REMOTE_PARTS: u8 = 1;
 const HINTS: u8 = 2;
 const LOW_ON_SPACE: u8 = 4;
+const AWAITS_COMPACTION: u8 = 8;
 
 /// A gap of this many milliseconds between gossip ticks means that the process was paused. Peers
 /// declare a node dead only after more than twice that.
@@ -60,6 +61,8 @@ pub(crate) struct StatusMessage {
     pub(crate) is_log_failing: bool,
     /// Its disk has only the reserve for deletes left.
     pub(crate) is_low_on_space: bool,
+    /// Compaction needs what is left of that.
+    pub(crate) awaits_compaction: bool,
     pub(crate) repair: RepairStatus,
     pub(crate) step_back: bool,
     pub(crate) stepped_back: bool,
@@ -103,7 +106,8 @@ impl StatusMessage {
         status[14..22].copy_from_slice(&self.fenced.0.to_le_bytes());
         status[22] = (u8::from(self.repair.has_remote_parts) * REMOTE_PARTS)
             | (u8::from(self.repair.has_hints) * HINTS)
-            | (u8::from(self.is_low_on_space) * LOW_ON_SPACE);
+            | (u8::from(self.is_low_on_space) * LOW_ON_SPACE)
+            | (u8::from(self.awaits_compaction) * AWAITS_COMPACTION);
         status
     }
 
@@ -124,6 +128,7 @@ impl StatusMessage {
             is_full: body.get(1) == Some(&1),
             is_log_failing: handover & LOG_FAILING != 0,
             is_low_on_space: last & LOW_ON_SPACE != 0,
+            awaits_compaction: last & AWAITS_COMPACTION != 0,
             repair: RepairStatus {
                 is_unrepaired: handover & UNREPAIRED != 0,
                 is_partly_repaired: handover & PARTLY_REPAIRED != 0,
@@ -405,6 +410,7 @@ impl Cluster {
             is_full: self.routes.is_hints_full(self.routes.me()),
             is_log_failing: engine.is_ignoring_changes(),
             is_low_on_space: self.routes.is_low_on_space(self.routes.me()),
+            awaits_compaction: self.routes.awaits_compaction(self.routes.me()),
             repair,
             step_back: self.handover.own.lock().is_waiting_for(peer),
             stepped_back: false,
@@ -421,7 +427,7 @@ mod tests {
 
     #[test]
     fn status_round_trips_and_decodes_older_formats() {
-        for bits in 0..8_192u16 {
+        for bits in 0..16_384u16 {
             let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
@@ -432,6 +438,7 @@ mod tests {
                     is_full,
                     is_log_failing,
                     is_low_on_space: bits & 4_096 != 0,
+                    awaits_compaction: bits & 8_192 != 0,
                     repair: RepairStatus {
                         is_unrepaired: bits & 32 != 0,
                         is_partly_repaired: bits & 64 != 0,
@@ -456,6 +463,7 @@ mod tests {
                     applied_epoch: none,
                     fenced: none,
                     is_low_on_space: false,
+                    awaits_compaction: false,
                     ..status
                 };
                 assert_eq!(StatusMessage::decode(&status.encode()[..6]), earlier);

@@ -1,36 +1,68 @@
 //! Keeps the [reserve](kvorum_storage::log::space_reserve) of the disks without which no write has
 //! its W copies. While enough others have space, a replica uses its own up, and steps down.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_runtime::{info, warn};
+use kvorum_storage::log::disk::DiskSpace;
 use kvorum_storage::log::space_reserve::is_low;
 
 use super::DataLimiter;
 
 impl DataLimiter {
-    /// Measures the disk, and decides whether this node coordinates writes that add data.
-    pub(super) fn poll_disk_reserve(&self) {
+    /// Measures the disk on each tick, and whenever a log takes more of it.
+    pub(crate) async fn disk_reserve_loop(&self) {
+        loop {
+            self.engine.space_changed.notified().await;
+            self.poll_disk_reserve();
+        }
+    }
+
+    /// Decides whether this node coordinates writes that add data, and deletes.
+    fn poll_disk_reserve(&self) {
         let (routes, groups) = (&self.cluster.routes, self.engine.attached());
         let logs = || groups.iter().chain([&self.engine]).filter_map(|engine| engine.log.as_ref());
         let Some(own) = &self.engine.log else { return };
         let bytes = logs().flat_map(|log| (0..log.lanes()).map(|lane| log.lane_bytes(lane))).sum();
         let was_low = routes.is_low_on_space(routes.me());
-        let is_low = is_low(own.disk().space(own.dir()).unwrap_or_default(), bytes, was_low);
-        logs().for_each(|log| log.set_low_on_space(is_low));
+        let DiskSpace { used, free } = own.disk().space(own.dir()).unwrap_or_default();
+        let engines = groups.iter().chain([&self.engine]);
+        let headroom = free.min(engines.map(|it| it.store.page_file_headroom()).sum());
+        let space = DiskSpace { used: used + headroom, free: free - headroom };
+        let is_low = is_low(space, bytes, was_low);
+        for log in logs() {
+            log.record_space(space, is_low);
+            log.set_space_watcher(&self.engine.space_changed);
+        }
         if is_low != was_low {
             match is_low {
                 true => warn!("the disk is nearly full; the rest is kept for deletes if need be"),
                 false => info!("the disk has space again"),
             }
+        }
+        let awaits = is_low && logs().any(|log| log.awaits_compaction(space, bytes));
+        if is_low != was_low || awaits != routes.awaits_compaction(routes.me()) {
             routes.set_low_on_space(routes.me(), is_low);
+            routes.set_awaits_compaction(routes.me(), awaits);
             self.executor.replication.broadcast_status(&self.engine);
         }
         let is_any_low = routes.all_members().any(|member| routes.is_low_on_space(member));
         let needs_one =
             is_any_low && self.cluster.replica_vnodes().any(|it| self.needs_full_disk(it));
         self.engine.needs_full_disk.store(needs_one, Ordering::Relaxed);
+        let is_linked = |it| it == routes.me() || routes.reachability(it).is_linked();
+        let awaits = routes.all_members().any(|it| routes.awaits_compaction(it) && is_linked(it));
+        for engine in groups.iter().chain([&self.engine]) {
+            engine.awaits_compaction.store(awaits, Ordering::Relaxed);
+            if is_low && (awaits || !was_low) {
+                // A group's driver would notice it only at its next tick.
+                let is_group = !Arc::ptr_eq(engine, &self.engine);
+                engine.needs_full_disk.fetch_or(is_group, Ordering::Relaxed);
+                engine.wake_compaction();
+            }
+        }
     }
 
     /// Whether this node coordinates `vnode`, and only with a disk that is low on space.

@@ -156,6 +156,9 @@ impl Engine {
         let mut report = recover(log, &self.store, past, &self.progress)?;
         // First, because the start of the log takes its segments as they are.
         self.record_damage(&report)?;
+        for path in report.repaired.iter().map(|path| format!("log/{path}")) {
+            self.report_repaired(path);
+        }
         for cut in &report.torn_tails {
             warn!("truncated a torn tail of the WAL: {cut}");
         }
@@ -218,6 +221,13 @@ impl Engine {
         Ok(losses)
     }
 
+    /// Reports a file, by its path in the data directory, that was repaired in place.
+    pub(crate) fn report_repaired(&self, path: String) {
+        error!(path, "a file was missing or damaged; it is repaired, and nothing is lost");
+        self.metrics.damage_found.bump();
+        self.node_state.damaged_files.record(path);
+    }
+
     fn record_damage(&self, report: &RecoveryReport) -> io::Result<()> {
         if !report.damaged.is_empty() {
             self.node_state.record_damaged_vnodes(&report.damaged)?;
@@ -250,6 +260,9 @@ impl Engine {
             thread::sleep(Duration::from_millis(1));
         }
         log.close()?;
+        if self.store.is_single_node() && thread.is_finished() {
+            log.cover_end();
+        }
         Ok(true)
     }
 

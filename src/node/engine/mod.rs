@@ -29,7 +29,8 @@ use kvorum_base::eviction_policy::EvictionPolicy;
 use kvorum_base::fsync::FsyncPolicy;
 use kvorum_base::id::{Actor, Boot, VnodeId};
 use kvorum_base::time::UnixMs;
-use kvorum_command::spec::flags::{CommandFlags, Flag};
+use kvorum_command::spec::Spec;
+use kvorum_command::spec::flags::Flag;
 use kvorum_coordinator::data_limits::DataLimits;
 use kvorum_membership::usage::MemberUsage;
 use kvorum_metrics::counters::Metrics;
@@ -141,6 +142,9 @@ pub enum WriteError {
 /// The system's text for a full disk.
 const NO_SPACE: &str = "No space left on device";
 
+const AWAITS_COMPACTION: &str =
+    "No space left on device until compaction has freed the deleted keys; try again";
+
 impl WriteError {
     /// The flag of the commands that it rejects.
     pub(crate) const fn rejected_flag(&self) -> Flag {
@@ -178,6 +182,10 @@ pub struct Engine {
     pub(super) log_outages: LogOutages,
     /// Whether a write would need a disk that has only its reserve left.
     pub(super) needs_full_disk: AtomicBool,
+    /// Wakes the task that measures the disk.
+    pub(crate) space_changed: Arc<Notify>,
+    /// Whether compaction needs the rest of some member's reserve.
+    pub(super) awaits_compaction: AtomicBool,
     /// Whether the node's data is close to a limit at which keys are evicted.
     pub(super) is_near_eviction: AtomicBool,
     /// Whether the end of a data loss is being persisted.
@@ -229,6 +237,8 @@ impl Engine {
             scrubber: Scrubber::default(),
             log_outages: LogOutages::default(),
             needs_full_disk: AtomicBool::new(false),
+            space_changed: Arc::default(),
+            awaits_compaction: AtomicBool::new(false),
             is_near_eviction: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),
@@ -425,10 +435,10 @@ impl Engine {
         }
     }
 
-    /// Why a command with these flags cannot run now, if it cannot. Checked before every write;
+    /// Why a command cannot run now, if it cannot. Checked before every write;
     /// rejections are counted.
-    pub(crate) fn write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
-        let error = self.peek_write_error(flags, now)?;
+    pub(crate) fn write_error(&self, spec: &Spec, now: UnixMs) -> Option<WriteError> {
+        let error = self.peek_write_error(spec, now)?;
         self.count_write_error(&error);
         Some(error)
     }
@@ -442,14 +452,16 @@ impl Engine {
     }
 
     /// The same check, without counting.
-    pub(super) fn peek_write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
-        if flags.has(Flag::Denyoom)
+    pub(super) fn peek_write_error(&self, spec: &Spec, now: UnixMs) -> Option<WriteError> {
+        if spec.flags.has(Flag::Denyoom)
             && let Some(error) = self.capacity_error(now)
         {
             return Some(error);
         }
-        let why = self.disk_error().filter(|_| flags.has(Flag::Write))?;
-        Some(WriteError::Misconf(why))
+        let why = self.disk_error().filter(|_| spec.flags.has(Flag::Write))?;
+        // A flush writes little, and spares compaction its copies.
+        let is_spared = spec.is_flush() && self.log_fault(Log::has_space_for_flush).is_none();
+        (!is_spared).then_some(WriteError::Misconf(why))
     }
 
     /// Why the data may not grow, if it may not.
@@ -480,11 +492,18 @@ impl Engine {
         self.log.as_ref()?.write_error()
     }
 
-    /// Why the WAL takes no write at all, if it does not. A replica that cannot keep up with its peers
-    /// takes no delete either.
+    /// Why not even deletes are taken, if they are not.
     pub(super) fn disk_error(&self) -> Option<String> {
+        let is_paused = self.awaits_compaction.load(Ordering::Relaxed) && self.has_only_reserve();
+        self.log_fault(Log::has_space_for_deletes)
+            .or_else(|| is_paused.then(|| AWAITS_COMPACTION.to_owned()))
+    }
+
+    /// The WAL's fault, unless a single node still `has_space`. A replica with one cannot keep up with
+    /// its peers.
+    fn log_fault(&self, has_space: fn(&Log) -> bool) -> Option<String> {
         let log = self.log.as_ref()?;
-        log.write_error().filter(|_| !(self.store.is_single_node() && log.has_space_for_deletes()))
+        log.write_error().filter(|_| !(self.store.is_single_node() && has_space(log)))
     }
 
     /// Waits until all writes so far are durable, also the groups'. Returns whether that succeeded.

@@ -1,5 +1,7 @@
-//! Runs the [scrub](kvorum_storage::scrub) of the node's logs: once a week, or on request.
+//! Runs the [scrub](kvorum_storage::scrub) of the node's logs and metadata files: once a week, or on
+//! request.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -77,6 +79,11 @@ impl Scrubber {
         }
     }
 
+    fn record_failure(&self, why: &io::Error) {
+        self.has_failed.store(true, Relaxed);
+        warn!(%why, "the scrub cannot read the disk; it is repeated in an hour");
+    }
+
     /// The time of the last one may be in the future, if the clock was wrong.
     fn is_due(&self, now: UnixMs) -> bool {
         self.rate.load(Relaxed) > 0 && now.0.abs_diff(self.ended_ms.load(Relaxed)) >= INTERVAL_MS
@@ -109,6 +116,7 @@ impl Engine {
         scrubber.total.store(logs.iter().map(LogScrub::remaining).sum(), Relaxed);
         scrubber.done.store(0, Relaxed);
         scrubber.has_failed.store(false, Relaxed);
+        self.scrub_metadata().await;
         for log in logs {
             self.scrub_log(log).await;
         }
@@ -121,6 +129,17 @@ impl Engine {
         info!(megabytes, seconds = began.elapsed().as_secs(), "scrub finished");
         if let Ok(Err(why)) = spawn_blocking(move || node_state.persist_last_scrub(now)).await {
             warn!(%why, "cannot persist the time of the scrub; it is repeated after a restart");
+        }
+    }
+
+    async fn scrub_metadata(&self) {
+        let node_state = self.node_state.clone();
+        match spawn_blocking(move || node_state.scrub_files()).await {
+            Ok(Ok(names)) => {
+                names.into_iter().for_each(|name| self.report_repaired(name.to_owned()))
+            }
+            Ok(Err(why)) => self.scrubber.record_failure(&why),
+            Err(_) => {}
         }
     }
 
@@ -143,10 +162,7 @@ impl Engine {
                     )
                     .await;
                 }
-                Err(why) => {
-                    scrubber.has_failed.store(true, Relaxed);
-                    return warn!(%why, "the scrub cannot read the disk; it is repeated in an hour");
-                }
+                Err(why) => return scrubber.record_failure(&why),
             }
         }
     }

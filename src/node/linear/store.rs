@@ -256,9 +256,7 @@ impl StoreLoader {
         let repaired = repair_log(&*local_disk(), &self.files.log_dir(), self.layout())?;
         for name in &repaired {
             let path = format!("{GROUPS_DIR}/{group}/log/{}/{name}", lane_dir(0));
-            error!(path, "a file was damaged; its bad blocks are rebuilt from its parity");
-            node.metrics.damage_found.bump();
-            node.engine.node_state.damaged_files.record(path);
+            node.engine.report_repaired(path);
         }
         if repaired.is_empty() { Err(why) } else { self.load(keep) }
     }

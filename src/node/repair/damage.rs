@@ -80,8 +80,12 @@ impl RepairService {
     fn poll_damage(&self) -> Vec<LostState> {
         let (mut lost, mut listed) = (Vec::new(), BTreeSet::new());
         for engine in self.engine.attached().iter().chain([&self.engine]) {
+            let keys = engine.store.damage.keys();
+            if let Some(log) = engine.log.as_ref().filter(|_| self.engine.store.is_single_node()) {
+                engine.store.damage.repair_from_parity(log);
+            }
             self.report_damaged_files(engine);
-            for key in engine.store.damage.keys() {
+            for key in keys {
                 let is_group = !Arc::ptr_eq(engine, &self.engine);
                 lost.extend(self.poll_key(engine, is_group, &key));
                 listed.insert(key);

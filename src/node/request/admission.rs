@@ -313,7 +313,7 @@ impl LocalExecutor {
         vnode: VnodeId,
         now: UnixMs,
     ) -> Option<WriteError> {
-        let error = self.engine.peek_write_error(request.spec.flags, now);
+        let error = self.engine.peek_write_error(request.spec, now);
         error
             .or_else(|| self.engine.is_too_large(request, vnode, now).then_some(WriteError::Oom))
             .or_else(|| self.engine.space_error(vnode, request.writes().then(|| request.size())?))

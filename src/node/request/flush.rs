@@ -43,7 +43,7 @@ impl QuorumCoordinator {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
-        if let Some(error) = self.engine.write_error(request.spec.flags, batch.now) {
+        if let Some(error) = self.engine.write_error(request.spec, batch.now) {
             return reply_error(out, error.to_string());
         }
         let all = VnodeSet::new(vnodes.iter().copied(), self.engine.store.vnode_count());

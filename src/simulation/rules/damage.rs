@@ -1,5 +1,6 @@
 //! Flipped bits and lost sectors cost no value, and are gone after their repair.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::platform::thread;
@@ -10,7 +11,7 @@ use crate::support::hosts::Damage;
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{LEVELS, Level, WITHIN, await_equal, random_text, run, settle, try_run};
+use super::{LEVELS, Level, SETUPS, WITHIN, await_equal, random_text, run, settle, try_run};
 
 const KEYS: usize = 400;
 const COLD: &str = "--maxmemory 200kb --segment-size 1mb";
@@ -18,6 +19,7 @@ const COLD: &str = "--maxmemory 200kb --segment-size 1mb";
 /// A cluster with strings at even numbers and hashes at odd ones, and their values.
 struct Data {
     cluster: Cluster,
+    nodes: usize,
     level: Level,
     values: Vec<String>,
 }
@@ -31,7 +33,7 @@ impl Data {
             run(&cluster, 1, &format!("{} {value}", write[nth % 2]));
         }
         settle();
-        Data { cluster, level, values }
+        Data { cluster, nodes, level, values }
     }
 
     fn read(nth: usize) -> String {
@@ -48,7 +50,7 @@ impl Data {
 
     fn assert_readable(&self) {
         for (nth, value) in self.values.iter().enumerate() {
-            let reply = run(&self.cluster, nth % 3 + 1, &Data::read(nth));
+            let reply = run(&self.cluster, nth % self.nodes + 1, &Data::read(nth));
             assert!(reply == Value::bulk(value), "key:{nth}: {reply:?}");
         }
     }
@@ -56,7 +58,8 @@ impl Data {
     fn scrub(&self) -> String {
         self.cluster.await_settled();
         let (status, output) = self.cluster.tool(1, &["repair", "--scrub"]);
-        assert!(status.success() && output.contains("nodes scrubbed: 3"), "{output}");
+        let count = format!("nodes scrubbed: {}", self.nodes);
+        assert!(status.success() && output.contains(&count), "{output}");
         output
     }
 
@@ -199,6 +202,39 @@ fn damage_in_any_other_file_of_one_node_is_repaired() {
 }
 
 #[test]
+fn scrub_restores_the_files_that_a_running_node_has_lost() {
+    simulate(|| {
+        for (nodes, level) in SETUPS {
+            let mut data = Data::new(nodes, level, COLD);
+            run(&data.cluster, 1, "ACL SETUSER reader");
+            settle();
+            for node in 1..=nodes {
+                let is_checked = |path: &PathBuf| {
+                    ["life", "met", "group", "users"].iter().any(|it| path.ends_with(it))
+                };
+                for path in data.cluster.metadata_files(node).into_iter().filter(is_checked) {
+                    match fastrand::bool() {
+                        true => data.cluster.remove_file(node, &path),
+                        false => data.cluster.damage_file(node, &path, any_damage()),
+                    }
+                }
+                let below = if level == Level::Linear { "linear" } else { "log" };
+                data.cluster.remove_file(node, data.cluster.segments(node, below)[0].as_ref());
+            }
+            assert!(!data.scrub().contains("damaged files: 0"));
+            settle();
+            assert!(data.scrub().contains("damaged files: 0"));
+            (1..=nodes).for_each(|node| data.cluster.kill(node));
+            (1..=nodes).for_each(|node| data.cluster.launch(node));
+            data.assert_readable();
+            assert!(run(&data.cluster, nodes, "ACL USERS").text().contains("reader"));
+            let problems = run(&data.cluster, 1, "KV.DIAGNOSE").text();
+            assert!(!problems.contains("damaged"), "{nodes} nodes, {level:?}: {problems}");
+        }
+    });
+}
+
+#[test]
 fn damage_at_different_places_on_all_nodes_loses_nothing() {
     simulate(|| {
         for level in LEVELS {
@@ -262,9 +298,49 @@ fn value_stays_unreadable_until_an_intact_replica_returns() {
 }
 
 #[test]
+fn single_node_repairs_a_bad_block_anywhere_in_its_log() {
+    simulate(|| {
+        for level in [Level::Eventual, Level::Linear] {
+            let lanes = format!("{COLD} --lanes {}", fastrand::usize(1..=2));
+            let mut data =
+                Data::new(1, level, [&lanes, "--segment-size 1mb"][fastrand::usize(..2)]);
+            for round in 0..12 {
+                match round % 3 {
+                    0 => assert!(data.cluster.terminate(1).success()),
+                    1 => data.cluster.kill(1),
+                    _ => {}
+                }
+                data.cluster.damage_log(1, any_damage());
+                if round % 3 < 2 {
+                    data.cluster.restart(1);
+                }
+                data.scrub();
+                data.assert_readable();
+                settle();
+            }
+            assert!(data.scrub().contains("damaged files: 0"));
+        }
+    });
+}
+
+#[test]
+fn client_of_a_single_node_gets_a_damaged_value_from_the_parity() {
+    simulate(|| {
+        for level in [Level::Eventual, Level::Linear] {
+            let data = Data::new(1, level, COLD);
+            data.damage_value(1, 0, any_damage());
+            assert!(try_run(&data.cluster, 1, "GET key:0") == Value::bulk(&data.values[0]));
+            let problems = run(&data.cluster, 1, "KV.DIAGNOSE").text();
+            assert!(problems.contains("Files of n1 were"), "{problems}");
+        }
+    });
+}
+
+#[test]
 fn single_node_names_its_unreadable_keys_and_serves_the_others() {
     simulate(|| {
         let mut data = Data::new(1, Level::Eventual, COLD);
+        data.cluster.remove_parity(1);
         [0, 1, KEYS - 1].into_iter().for_each(|nth| data.damage_value(1, nth, Damage::FlippedBit));
         let (status, output) = data.cluster.tool(1, &["repair", "--scrub"]);
         assert!(!status.success() && output.contains("unreadable keys: 2"), "{output}");

@@ -55,6 +55,38 @@ fn deletes_free_the_disks_that_writes_have_filled() {
     });
 }
 
+/// A tombstone is nearly as large as the value that it replaces, and no segment is mostly dead.
+#[test]
+fn scattered_deletes_of_long_keys_never_get_stuck() {
+    simulate(|| {
+        for (nodes, level) in SETUPS {
+            let (cluster, case) = (level.start(nodes, ARGS), format!("{nodes} nodes, {level:?}"));
+            (1..=nodes)
+                .for_each(|it| cluster.set_disk_space(it, Some(fastrand::u64(20..26) << 20)));
+            let key = |nth: usize| format!(" {nth:0300}");
+            let pairs = |nth: usize| String::from_iter((0..20).map(|it| key(20 * nth + it) + " v"));
+            let mut replies =
+                (0..5_000).map(|nth| try_run(&cluster, 1, &format!("MSET{}", pairs(nth))));
+            let count = replies.position(|reply| reply.error_code() == Some("MISCONF")).unwrap();
+            let mut order = Vec::from_iter(0..20 * count);
+            fastrand::shuffle(&mut order);
+            // Some end with a flush, while deletes may be paused.
+            let flush_at = fastrand::usize(..2 * count);
+            for (nth, some) in order.chunks(20).enumerate() {
+                if nth == flush_at {
+                    assert_eq!(run(&cluster, nodes, "FLUSHALL"), Value::ok(), "{case}");
+                    break;
+                }
+                let names = String::from_iter(some.iter().copied().map(key));
+                run(&cluster, nodes, &format!("DEL{names}"));
+            }
+            assert_eq!(run(&cluster, 1, "DBSIZE"), Value::Integer(0), "{case}");
+            settle();
+            run(&cluster, 1, &format!("MSET{}", pairs(0)));
+        }
+    });
+}
+
 #[test]
 fn single_node_deletes_on_a_disk_that_something_else_has_filled() {
     simulate(|| {

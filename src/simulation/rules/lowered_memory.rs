@@ -14,6 +14,11 @@ use super::{Level, SETUPS, WITHIN, random_text, run};
 const KEYS: usize = 300;
 const DEFERS: &str = "moving values to disk to stay within maxmemory";
 
+/// Most names have one hash tag, so their vnode alone exceeds the limit.
+fn name(key: usize) -> String {
+    if key.is_multiple_of(4) { key.to_string() } else { format!("{{tag}}{key}") }
+}
+
 /// Changes, deletes and flushes hashes, and returns the fields that each has in the end.
 fn write_hashes(cluster: &Cluster) -> BTreeMap<usize, BTreeMap<usize, String>> {
     let mut hashes = BTreeMap::<usize, BTreeMap<usize, String>>::new();
@@ -23,11 +28,11 @@ fn write_hashes(cluster: &Cluster) -> BTreeMap<usize, BTreeMap<usize, String>> {
             run(cluster, 1, "FLUSHDB");
             hashes.clear();
         } else if step % 20 == 0 {
-            run(cluster, 1, &format!("DEL {key}"));
+            run(cluster, 1, &format!("DEL {}", name(key)));
             hashes.remove(&key);
         } else {
             let value = random_text(fastrand::usize(..3_000) + 1);
-            run(cluster, 1, &format!("HSET {key} {field} {value}"));
+            run(cluster, 1, &format!("HSET {} {field} {value}", name(key)));
             hashes.entry(key).or_default().insert(field, value);
         }
     }
@@ -57,7 +62,8 @@ fn changed_values_beyond_the_limit_are_replayed_also_if_that_is_interrupted() {
             cluster.await_all();
             for key in 0..KEYS {
                 let value = |field| hashes.get(&key)?.get(&field).map(Value::bulk);
-                let Value::Array(found) = run(&cluster, 1, &format!("HMGET {key} 0 1 2 3")) else {
+                let Value::Array(found) = run(&cluster, 1, &format!("HMGET {} 0 1 2 3", name(key)))
+                else {
                     panic!()
                 };
                 let found = found.into_iter().map(|it| Some(it).filter(|it| !it.is_nil()));

@@ -289,6 +289,18 @@ impl Cluster {
         self.damage(node, &path, places[fastrand::usize(..4)], damage);
     }
 
+    /// Removes the parity files, so that damage is more than they can repair.
+    pub(crate) fn remove_parity(&self, node: usize) {
+        let (disk, is_parity) =
+            (self.disk(node), |it: &PathBuf| it.extension() == Some("par".as_ref()));
+        disk.paths().into_iter().filter(is_parity).for_each(|path| self.remove_file(node, &path));
+    }
+
+    /// Removes a file, although a process may have it open.
+    pub(crate) fn remove_file(&self, node: usize, path: &Path) {
+        self.disk(node).remove(path).expect("a file");
+    }
+
     /// Damages the page files at every so many bytes.
     pub(crate) fn damage_pages(&self, node: usize, step: usize, damage: Damage) {
         let (flips, first) = (matches!(damage, Damage::FlippedBit), fastrand::usize(..step));

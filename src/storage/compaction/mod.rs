@@ -63,7 +63,7 @@ use super::log::compaction_policy::{
     LaneBytes, RATE_MIN, lane_size_min, limits_within, segment_size,
 };
 use super::log::disk::remove_if_exists;
-use super::log::parity::{ParityWriter, parity_file_name};
+use super::log::parity::{self, parity_file_name};
 use super::log::segment::{lane_dir, segment_name, temp_name};
 use super::log::{Log, SegmentInfo};
 use super::store::Store;
@@ -327,7 +327,6 @@ pub struct Compactor {
     lanes: Vec<LaneCompaction>,
     job: Option<CompactionJob>,
     key_files: KeyFileWriter,
-    parity: ParityWriter,
     shrinker: OverflowShrinker,
     requested_at: Option<Instant>,
     /// Maximum segment size, in bytes.
@@ -355,7 +354,6 @@ impl Compactor {
             lanes,
             job: None,
             key_files,
-            parity: ParityWriter::default(),
             shrinker: OverflowShrinker::default(),
             requested_at: None,
             segment_size,
@@ -372,24 +370,32 @@ impl Compactor {
     /// Does a bounded amount of work.
     pub fn step(&mut self) -> CompactionStep {
         self.take_request();
+        let lacks_space = self.log.lacks_space();
+        self.store.pages.iter().for_each(|pages| pages.set_lacks_space(lacks_space));
         // A rewrite learns from an empty overflow that keys may have passed its cursor.
         let is_rewriting = matches!(self.job, Some(CompactionJob::Rewrite(_)));
         let has_shrunk = !is_rewriting && self.shrinker.step(&self.store);
-        if self.job.is_none() && self.step_parity() {
-            return CompactionStep::Progress { bytes: 0 };
-        }
+        let parity_bytes = self.step_parity();
         if self.job.is_none() {
             // The first parts of an unfinished state look dead, so they must not be in a job.
             let store = self.store.clone();
             let _no_unfinished_state = store.lock_off_lock_states();
             self.job = self.choose_job();
         }
+        let is_freeing =
+            |lane: &LaneCompaction| lane.reclaims_space && lane.waits == 0 && !lane.stuck;
+        self.log.set_compaction_futile(lacks_space && !self.lanes.iter().any(is_freeing));
         if has_shrunk && self.job.is_none()
             || self.store.pages.as_ref().is_some_and(|pages| pages.shrink())
         {
             return CompactionStep::Progress { bytes: 0 };
         }
-        let Some(work) = self.job.take() else { return self.step_key_file() };
+        let Some(work) = self.job.take() else {
+            return match parity_bytes {
+                0 => self.step_key_file(),
+                bytes => CompactionStep::Progress { bytes },
+            };
+        };
         self.shared.status.lock().running = true;
         match work {
             CompactionJob::Scan(walk) => self.continue_scan(walk),
@@ -397,12 +403,16 @@ impl Compactor {
         }
     }
 
-    /// Extends the parity files of a group's log. Returns whether much is left.
-    fn step_parity(&mut self) -> bool {
+    /// Extends the parity files, if the log has such. Returns about the bytes read for the lanes that
+    /// have more left.
+    fn step_parity(&mut self) -> u64 {
         // They are optional, so they take no reserved space, and a failure is not retried.
-        self.log.has_entries()
-            && !self.log.lacks_space()
-            && self.parity.step(&self.log).unwrap_or(false)
+        if !(self.log.has_entries() || self.store.is_single_node()) || self.log.lacks_space() {
+            return 0;
+        }
+        let lanes = self.lanes.iter_mut().enumerate();
+        let steps = lanes.map(|(number, lane)| lane.parity.step(&self.log, number));
+        steps.filter(|step| matches!(step, Ok(true))).count() as u64 * parity::STEP_SIZE
     }
 
     /// The current target rate, in bytes per second.
@@ -437,7 +447,10 @@ impl Compactor {
 
     fn segment_size(&self, lane: usize) -> u32 {
         let (_, size_max) = limits_within(self.store.disk_per_lane());
-        segment_size(self.lanes[lane].live, size_max.min(self.segment_size))
+        segment_size(
+            self.lanes[lane].live,
+            size_max.min(self.log.segment_size_max()).min(self.segment_size),
+        )
     }
 
     fn take_request(&mut self) {
@@ -483,13 +496,16 @@ impl Compactor {
             let is_stuck = self.lanes[number].stuck && !self.can_rewrite(number);
             let is_damaged = self.seal_damage(number);
             let oldest = self.log.segments(number).first().copied();
+            // Otherwise a segment with few dead bytes would take the last space, and free none.
+            let is_thorough = lacks_space && self.log.has_space_for_oldest(number);
             let lane = &mut self.lanes[number];
             lane.is_damaged = is_damaged;
             lane.requested_through = lane
                 .requested_through
                 .filter(|last| oldest.is_some_and(|oldest| oldest.number <= *last));
             // Freeing a single segment helps only briefly.
-            lane.reclaims_space = (lacks_space || lane.reclaims_space) && now.has_reclaimable();
+            lane.reclaims_space =
+                (lacks_space || lane.reclaims_space) && now.has_reclaimable(is_thorough);
             lane.running = bytes.needs_compaction(lane.running) || lane.reclaims_space;
             let Some(oldest) = oldest.filter(|_| !is_stuck) else { continue };
             let need = (Reverse(lane.waits), bytes.rate());
@@ -767,7 +783,7 @@ impl Compactor {
             // A start ignores one that stays.
             let _ = self.key_files.discard(lane, number);
         }
-        if !self.shared.key_files.load(Ordering::Relaxed) {
+        if !self.shared.key_files.load(Ordering::Relaxed) || self.log.lacks_space() {
             return CompactionStep::Idle;
         }
         match self.key_files.step() {
@@ -842,5 +858,5 @@ pub fn compaction_loop(mut compactor: Compactor) {
             }
         }
     }
-    (0..LAST_PARITY_STEPS).all(|_| compactor.step_parity());
+    (0..LAST_PARITY_STEPS).all(|_| compactor.step_parity() > 0);
 }

@@ -19,7 +19,6 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use crate::load::replay::KeyFrame;
-use crate::log::entries::leaves_space_for_seals;
 use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::log::position::LogPosition;
 use crate::log::scan::{AffectedVnodes, FrameScanner, ScanItem};
@@ -309,7 +308,8 @@ impl SegmentScan {
     /// Checks a run of one vnode's frames under its lock and moves the live ones. Returns the bytes
     /// moved.
     fn process_run(&mut self, store: &Store, log: &Log) -> Result<usize, SegmentScanError> {
-        let SegmentScan { batch, scan, segment, force_locked, is_group, .. } = self;
+        let is_tight = self.is_tight(log);
+        let SegmentScan { lane, batch, scan, segment, force_locked, .. } = self;
         let (vnode, run) = batch.next_run();
         let (mut checked, mut moved, mut too_large, mut long) = (0, 0, None, None);
         let mut has_space = true;
@@ -329,7 +329,7 @@ impl SegmentScan {
                 if let Some(frame) = frame.filter(|frame| keys.is_live(frame)) {
                     let large_size = || Some(keys.find(hash, frame.key)?.large_ref()?.size());
                     has_space =
-                        !*is_group || leaves_space_for_seals(log, large_size().unwrap_or(len));
+                        !is_tight || log.has_space_for_copy(*lane, large_size().unwrap_or(len));
                     if !has_space {
                         break;
                     }
@@ -389,8 +389,7 @@ impl SegmentScan {
         if has_keys_on_disk(store) {
             store.spill_if_needed(UnixMs(0));
         }
-        if self.is_group && !self.relog.is_done() && !leaves_space_for_seals(log, 2 * UNWRITTEN_MAX)
-        {
+        if !self.relog.is_done() && !self.has_space_for_step(log) {
             self.relog.cancel();
         }
         if let Some((vnode, bytes)) = self.relog.step(store)? {
@@ -406,7 +405,7 @@ impl SegmentScan {
         if self.salvage.is_done() {
             return Ok(None);
         }
-        if self.is_group && !leaves_space_for_seals(log, 2 * UNWRITTEN_MAX) {
+        if !self.has_space_for_step(log) {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         let (vnode, bytes) = self.salvage.step(store, self.segment.number)?;
@@ -414,6 +413,15 @@ impl SegmentScan {
         self.unwritten.record(log, vnode, bytes);
         self.moved += bytes as u64;
         Ok(Some(bytes))
+    }
+
+    /// Whether each copy must be checked against the space that is left.
+    fn is_tight(&self, log: &Log) -> bool {
+        self.is_group || log.lacks_space()
+    }
+
+    fn has_space_for_step(&self, log: &Log) -> bool {
+        !self.is_tight(log) || log.has_space_for_copy(self.lane, 2 * UNWRITTEN_MAX)
     }
 
     /// Whether the moved frames must be written before more are moved.

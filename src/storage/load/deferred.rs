@@ -2,14 +2,16 @@
 //!
 //! A value with Join frames can be spilled only once its state is appended, and that must follow
 //! the key's last frame. So the rest of the log is first sorted by vnode into the page file. After
-//! the log has started, one vnode at a time is completed and spilled.
+//! the log has started, one vnode at a time is completed and spilled. A vnode that is large by itself,
+//! as with one hash tag, is sorted further into *stripes* by the hashes of its keys.
 //!
 //! ```text
-//! item   kind u8 │ segment varint │ offset varint │ length varint │ payload, unless it is long
+//! item   kind u8 │ stripe u8 │ segment varint │ offset varint │ length varint │ payload, unless it is long
 //! ```
 //!
-//! Invariant: a vnode's frames are still applied in order, and nothing is appended for it before
-//! the last. So a crash in between changes nothing that the next replay can see.
+//! Invariant: a key's frames and its vnode's flushes are still applied in order, and nothing is
+//! appended for the key before the last of them. So a crash in between changes nothing that the next
+//! replay can see.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,9 +21,11 @@ use kvorum_base::id::VnodeId;
 use kvorum_base::threshold::Threshold;
 use kvorum_base::time::UnixMs;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_ring::database::flush_marker_scope;
 use kvorum_runtime::info;
 use kvorum_runtime::time::Instant;
 use kvorum_value::paging::{PageQueue, PageStore};
+use kvorum_value::record::decode_key;
 
 use crate::log::Log;
 use crate::log::frame::{FrameKind, HEADER_SIZE};
@@ -29,6 +33,7 @@ use crate::log::position::LogPosition;
 use crate::log::scan::AffectedVnodes;
 use crate::store::Store;
 
+use super::key_file::KeyStub;
 use super::{CorruptRange, Corruption, RecoveryReport};
 
 /// Bytes of a vnode's items that are written at once.
@@ -40,46 +45,107 @@ const COPIED_SIZE_MAX: usize = 2 << 10;
 /// Set in the kind of an item that has its payload.
 const HAS_PAYLOAD: u8 = 128;
 
-/// The frames of one vnode, in order.
+/// The frames that are completed together may have this part of the budget.
+const BUDGET_DIVISOR: usize = 8;
+
+const STRIPES: usize = 256;
+
+/// A deferred frame.
+#[derive(Clone, Copy)]
+struct FrameItem<'a> {
+    kind: FrameKind,
+    stripe: u8,
+    position: LogPosition,
+    /// Of the payload.
+    len: usize,
+    payload: Option<&'a [u8]>,
+}
+
+impl<'a> FrameItem<'a> {
+    fn encode(self, out: &mut Vec<u8>) {
+        let FrameItem { kind, stripe, position, len, payload } = self;
+        out.put(&[kind as u8 | payload.map_or(0, |_| HAS_PAYLOAD), stripe]);
+        for number in [position.segment, position.offset, len as u32] {
+            out.put_varint(number.into());
+        }
+        out.put(payload.unwrap_or_default());
+    }
+
+    fn decode(items: &mut Cursor<'a>) -> Result<FrameItem<'a>, WireError> {
+        let (tag, stripe) = (items.u8()?, items.u8()?);
+        let kind = FrameKind::from_code((tag & !HAS_PAYLOAD).into());
+        let kind = kind.ok_or(WireError::Malformed("kind"))?;
+        let (segment, offset) = (items.varint()? as u32, items.varint()? as u32);
+        let len = items.varint()? as usize;
+        let payload = (tag & HAS_PAYLOAD != 0).then(|| items.take(len)).transpose()?;
+        Ok(FrameItem { kind, stripe, position: LogPosition { segment, offset }, len, payload })
+    }
+}
+
+/// Frames of one vnode, in order.
 #[derive(Debug, Default)]
 struct FrameQueue {
     blocks: PageQueue,
     last: Vec<u8>,
+    /// The size of the payloads.
+    bytes: usize,
+    /// The last frame that may change any key.
+    last_flush: Option<LogPosition>,
+}
+
+impl FrameQueue {
+    fn push(&mut self, pages: &Arc<dyn PageStore>, item: FrameItem<'_>) {
+        item.encode(&mut self.last);
+        self.bytes += item.len;
+        if self.last.len() >= BLOCK_SIZE.get() {
+            self.blocks.push(pages, &std::mem::take(&mut self.last));
+        }
+    }
+
+    fn drain(mut self, mut visit: impl FnMut(FrameItem<'_>) -> io::Result<()>) -> io::Result<()> {
+        for block in std::iter::from_fn(|| self.blocks.pop()).chain([self.last]) {
+            let mut items = Cursor::new(&block);
+            while !items.is_empty() {
+                visit(FrameItem::decode(&mut items).expect("a page has what was written"))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The frames that a recovery has yet to apply.
 #[derive(Debug, Default)]
 pub struct DeferredFrames(BTreeMap<VnodeId, FrameQueue>);
 
-/// The payload of a frame, or only its length.
+/// The payload of a frame, or what a key file has of it.
 #[derive(Clone, Copy)]
 pub(super) enum FramePayload<'a> {
     Read(&'a [u8]),
-    Unread(usize),
+    Unread(KeyStub<'a>),
 }
 
 impl DeferredFrames {
     pub(super) fn push(
         &mut self,
-        pages: &Arc<dyn PageStore>,
+        (store, pages): (&Store, &Arc<dyn PageStore>),
         (kind, vnode, position): (FrameKind, VnodeId, LogPosition),
         payload: FramePayload<'_>,
     ) {
-        let FrameQueue { blocks, last } = self.0.entry(vnode).or_default();
-        let (len, copied) = match payload {
+        let (key, len, payload) = match payload {
             FramePayload::Read(all) => {
-                (all.len(), Some(all).filter(|_| all.len() <= COPIED_SIZE_MAX))
+                let key = if kind == FrameKind::Gone { Some(all) } else { decode_key(all).ok() };
+                (key.unwrap_or_default(), all.len(), (all.len() <= COPIED_SIZE_MAX).then_some(all))
             }
-            FramePayload::Unread(len) => (len, None),
+            FramePayload::Unread(stub) => (stub.key, stub.payload_len as usize, None),
         };
-        last.put_u8(kind as u8 | copied.map_or(0, |_| HAS_PAYLOAD));
-        [position.segment, position.offset, len as u32]
-            .iter()
-            .for_each(|&it| last.put_varint(it.into()));
-        last.put(copied.unwrap_or_default());
-        if last.len() >= BLOCK_SIZE.get() {
-            blocks.push(pages, &std::mem::take(last));
+        // A watermark changes no key.
+        let key = Some(key).filter(|_| kind != FrameKind::GcWatermark);
+        let queue = self.0.entry(vnode).or_default();
+        if key.is_some_and(|key| key.is_empty() || flush_marker_scope(key).is_some()) {
+            queue.last_flush = Some(position);
         }
+        let stripe = key.map_or(0, |key| store.stripe_of(key));
+        queue.push(pages, FrameItem { kind, stripe, position, len, payload });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -100,29 +166,15 @@ pub fn replay_deferred(log: &Log, store: &Store, report: &mut RecoveryReport) ->
     let DeferredFrames(queues) = std::mem::take(&mut report.deferred);
     queues.keys().for_each(|&vnode| store.mark_deferred(vnode));
     let (count, begun) = (queues.len(), Instant::now());
-    for (done, (vnode, FrameQueue { mut blocks, last })) in queues.into_iter().enumerate() {
+    for (done, (vnode, queue)) in queues.into_iter().enumerate() {
         if done.is_multiple_of(count.div_ceil(4)) {
             info!(
                 "recovering: moving values to disk to stay within maxmemory, {} %",
                 100 * done / count
             );
         }
-        let mut next_sweep = 0;
-        for block in std::iter::from_fn(|| blocks.pop()).chain([last]) {
-            let mut items = Cursor::new(&block);
-            while !items.is_empty() {
-                replay_item(log, store, vnode, &mut items, report)?;
-                // No sweep can spill this vnode's changed values yet, and each would visit them all.
-                if store.used() >= next_sweep {
-                    store.spill_if_needed(UnixMs(0));
-                    let excess = store.used().saturating_sub(store.spill_limit());
-                    next_sweep = if excess > 0 { store.used() + excess / 8 } else { 0 };
-                }
-            }
-        }
+        VnodeReplay { log, store, vnode, report, next_sweep: 0 }.run(queue)?;
         report.hlc_max = report.hlc_max.max(store.hlc(vnode));
-        store.spill_replayed(vnode);
-        check_memory(store)?;
     }
     log.raise_ceiling(report.hlc_max);
     report.seconds += begun.elapsed().as_secs_f64();
@@ -130,49 +182,69 @@ pub fn replay_deferred(log: &Log, store: &Store, report: &mut RecoveryReport) ->
     Ok(())
 }
 
-fn decode_item<'a>(
-    items: &mut Cursor<'a>,
-) -> Result<(FrameKind, LogPosition, FramePayload<'a>), WireError> {
-    let (tag, segment, offset) = (items.u8()?, items.varint()? as u32, items.varint()? as u32);
-    let kind =
-        FrameKind::from_code((tag & !HAS_PAYLOAD).into()).ok_or(WireError::Malformed("kind"))?;
-    let payload = match (items.varint()? as usize, tag & HAS_PAYLOAD) {
-        (len, 0) => FramePayload::Unread(len),
-        (len, _) => FramePayload::Read(items.take(len)?),
-    };
-    Ok((kind, LogPosition { segment, offset }, payload))
+/// Applies the deferred frames of one vnode.
+struct VnodeReplay<'a> {
+    log: &'a Log,
+    store: &'a Store,
+    vnode: VnodeId,
+    report: &'a mut RecoveryReport,
+    /// The memory use at which the next sweep is due.
+    next_sweep: usize,
 }
 
-fn replay_item(
-    log: &Log,
-    store: &Store,
-    vnode: VnodeId,
-    items: &mut Cursor<'_>,
-    report: &mut RecoveryReport,
-) -> io::Result<()> {
-    let (kind, position, payload) = decode_item(items).expect("a page has what was written");
-    let replay = |payload: &[u8]| {
-        let replayed = store.write(vnode, UnixMs(0), |keys| keys.replay(kind, position, payload));
-        replayed.map_err(Corruption::Record)
-    };
-    let (len, replayed) = match payload {
-        FramePayload::Read(payload) => (payload.len(), replay(payload)),
-        FramePayload::Unread(len) => match log.read(vnode, position, HEADER_SIZE + len) {
-            Ok(payload) => (len, replay(&payload)),
-            Err(why) if why.kind() == io::ErrorKind::InvalidData => {
-                (len, Err(Corruption::Checksum))
+impl VnodeReplay<'_> {
+    fn run(mut self, queue: FrameQueue) -> io::Result<()> {
+        let share = (self.store.sweep.budget() / BUDGET_DIVISOR).max(1);
+        let width = STRIPES / queue.bytes.div_ceil(share).next_power_of_two().min(STRIPES);
+        let mut sorted = Vec::from_iter((0..STRIPES / width).map(|_| FrameQueue::default()));
+        let (pages, last_flush) = (self.store.page_store(), queue.last_flush);
+        queue.drain(|item| match &pages {
+            Some(pages) if width < STRIPES && Some(item.position) > last_flush => {
+                sorted[usize::from(item.stripe) / width].push(pages, item);
+                Ok(())
             }
-            Err(why) => return Err(why),
-        },
-    };
-    if let Err(corruption) = replayed {
-        let (start, suspect) = (u64::from(position.offset), AffectedVnodes::Vnode(vnode));
-        let (lane, range) = (log.lane(vnode) as u16, start..start + (HEADER_SIZE + len) as u64);
-        store.record_missing_frames([vnode]);
-        let damage = CorruptRange { lane, segment: position.segment, range, suspect, corruption };
-        report.record(log.layout(), damage);
+            _ => self.apply(item),
+        })?;
+        for (nth, queue) in sorted.into_iter().enumerate() {
+            queue.drain(|item| self.apply(item))?;
+            self.store.spill_replayed(self.vnode, u8::try_from((nth + 1) * width).ok());
+            self.next_sweep = 0;
+            check_memory(self.store)?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    fn apply(&mut self, item: FrameItem<'_>) -> io::Result<()> {
+        let (log, store, vnode) = (self.log, self.store, self.vnode);
+        let FrameItem { kind, position, len, payload, .. } = item;
+        let replay = |payload: &[u8]| {
+            let replayed = store.write(vnode, UnixMs(0), |it| it.replay(kind, position, payload));
+            replayed.map_err(Corruption::Record)
+        };
+        let replayed = match payload {
+            Some(payload) => replay(payload),
+            None => match log.read(vnode, position, HEADER_SIZE + len) {
+                Ok(payload) => replay(&payload),
+                Err(why) if why.kind() == io::ErrorKind::InvalidData => Err(Corruption::Checksum),
+                Err(why) => return Err(why),
+            },
+        };
+        if let Err(corruption) = replayed {
+            let (start, suspect) = (u64::from(position.offset), AffectedVnodes::Vnode(vnode));
+            let (lane, range) = (log.lane(vnode) as u16, start..start + (HEADER_SIZE + len) as u64);
+            store.record_missing_frames([vnode]);
+            let segment = position.segment;
+            let damage = CorruptRange { lane, segment, range, suspect, corruption };
+            self.report.record(log.layout(), damage);
+        }
+        // No sweep can spill the unfinished values yet, and each would visit them all.
+        if store.used() >= self.next_sweep {
+            store.spill_if_needed(UnixMs(0));
+            let excess = store.used().saturating_sub(store.spill_limit());
+            self.next_sweep = if excess > 0 { store.used() + excess / 8 } else { 0 };
+        }
+        Ok(())
+    }
 }
 
 /// Ends a replay that needs the disk to stay within the budget, and cannot write to it.

@@ -17,7 +17,8 @@
 //! keys are then restored without values, which reads far less. A key file is used entirely or not
 //! at all.
 //!
-//! Recovery changes nothing on disk except torn tails, so an interrupted one simply starts over.
+//! Recovery changes nothing on disk except torn tails and the blocks that it rebuilds from their
+//! parity, so an interrupted one simply starts over.
 
 pub mod deferred;
 mod entries;
@@ -25,6 +26,7 @@ pub mod inspect;
 pub(crate) mod key_file;
 mod missing_ends;
 mod rebuild;
+mod repairs;
 pub(super) mod replay;
 pub(super) mod torn_tail;
 
@@ -62,6 +64,7 @@ use super::store::Store;
 use deferred::DeferredFrames;
 use missing_ends::missing_ends;
 use rebuild::{VnodeShare, expected_keys, rebuild};
+use repairs::ParityRepairs;
 use torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
 
 /// Interval between progress log lines.
@@ -213,6 +216,8 @@ pub struct RecoveryReport {
     pub torn_tails: Vec<TornTail>,
     /// Vnodes that may be missing data or be stale.
     pub damaged: BTreeSet<VnodeId>,
+    /// The paths of the segments that were repaired from their parity, within the log.
+    pub repaired: Vec<String>,
     /// The first 1,000 corrupt ranges.
     pub corruptions: Vec<CorruptRange>,
     /// Upper bound on the timestamps of all dots that this node issued or saw, according to the
@@ -290,8 +295,11 @@ pub(super) fn recover_with_threads(
 ) -> io::Result<RecoveryReport> {
     let begun = Instant::now();
     let layout = log.layout();
+    let repairs = ParityRepairs::default();
     let plan_lane = |lane: u16| {
-        LaneReader { log, home: LaneIdentity { layout, lane } }.plan_replay(last_shutdown)
+        let reader = LaneReader { log, home: LaneIdentity { layout, lane } };
+        reader.repair_ends(last_shutdown, &repairs)?;
+        reader.plan_replay(last_shutdown)
     };
     let lanes: Vec<u16> = (0..layout.lanes).collect();
     let mut report = RecoveryReport::default();
@@ -309,7 +317,7 @@ pub(super) fn recover_with_threads(
         .collect();
     let replay = |share: &VnodeShare| {
         let lane = LaneReader { log, home: share.home };
-        rebuild(lane, *share, &plans[usize::from(share.home.lane)], store, progress)
+        rebuild(lane, *share, &plans[usize::from(share.home.lane)], (store, &repairs), progress)
     };
     let of_lane = |lane: &u16| {
         let plan = &plans[usize::from(*lane)];
@@ -328,6 +336,7 @@ pub(super) fn recover_with_threads(
         parts
     })?;
     parts.into_iter().for_each(|part| report.add(part));
+    report.repaired = repairs.paths();
     if report.deferred.is_empty() {
         store.drop_incomplete_states();
     }
@@ -404,6 +413,21 @@ impl<'a> LaneReader<'a> {
     }
 
     // ---- before the replay ----
+
+    /// Repairs the damage that the plan would meet before the replay does: in a segment's header, and
+    /// in the mark that ends a closed log.
+    fn repair_ends(&self, last_shutdown: LastShutdown, repairs: &ParityRepairs) -> io::Result<()> {
+        let segments = self.log.segments(self.index());
+        for view @ &SegmentInfo { number, len } in &segments {
+            let ends_log = last_shutdown.clean && segments.last() == Some(view);
+            if self.open(*view)?.head.is_none()
+                || ends_log && !was_closed(len, |offset, buffer| self.read(number, offset, buffer))?
+            {
+                repairs.repair(self.log, self.home.lane, number)?;
+            }
+        }
+        Ok(())
+    }
 
     /// Checks the segment headers, truncates the torn tail, and returns the segments to replay.
     fn plan_replay(

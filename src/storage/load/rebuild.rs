@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use crate::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
 use crate::log::position::LogPosition;
-use crate::log::scan::{AffectedVnodes, CHUNK, FrameScanner, LaneIdentity, ScanItem};
+use crate::log::scan::{AffectedVnodes, CHUNK, LaneIdentity, ScanItem};
 use crate::log::segment::lane_dir;
 use crate::store::Store;
 use kvorum_base::id::VnodeId;
@@ -24,6 +24,7 @@ use kvorum_value::record::decode_key;
 
 use super::deferred::{FramePayload, check_memory};
 use super::key_file::{KeyFile, RowContent, key_file_name};
+use super::repairs::ParityRepairs;
 use super::torn_tail::SegmentOutline;
 use super::{
     CorruptRange, Corruption, LaneReader, RecoveryProgress, RecoveryReport, ReplaySegment,
@@ -69,7 +70,7 @@ pub(super) fn rebuild(
     lane: LaneReader<'_>,
     share: VnodeShare,
     plan: &[ReplaySegment],
-    store: &Store,
+    (store, repairs): (&Store, &ParityRepairs),
     progress: &RecoveryProgress,
 ) -> io::Result<RecoveryReport> {
     let counter = ProgressCounter { progress, threads: share.count.into(), remainder: 0 };
@@ -81,7 +82,7 @@ pub(super) fn rebuild(
     for (index, segment) in plan.iter().enumerate() {
         match (index < from_key_files).then(|| key_file_of(lane, segment)).flatten() {
             Some(key_file) => rebuild.replay_key_file(segment.outline, &key_file)?,
-            None => rebuild.replay_segment(segment.outline, lane.scan(segment.outline))?,
+            None => rebuild.replay_segment(segment.outline, lane, repairs)?,
         }
     }
     Ok(rebuild.report)
@@ -191,11 +192,10 @@ impl ReplayWorker<'_> {
             if let Some(pages) = &self.pages {
                 let (kind, payload) = match row.content {
                     RowContent::Frame(kind, payload) => (kind, FramePayload::Read(payload)),
-                    RowContent::Metadata(stub) => {
-                        (FrameKind::State, FramePayload::Unread(stub.payload_len as usize))
-                    }
+                    RowContent::Metadata(stub) => (FrameKind::State, FramePayload::Unread(stub)),
                 };
-                self.report.deferred.push(pages, (kind, row.vnode, row.position), payload);
+                let frame = (kind, row.vnode, row.position);
+                self.report.deferred.push((self.store, pages), frame, payload);
             } else if let Err(why) = row.replay(self.store) {
                 let at = u64::from(row.position.offset);
                 self.report_corruption(
@@ -227,10 +227,11 @@ impl ReplayWorker<'_> {
     fn replay_segment(
         &mut self,
         segment: SegmentOutline,
-        mut scan: FrameScanner<impl FnMut(u64, &mut [u8]) -> io::Result<usize>>,
+        lane: LaneReader<'_>,
+        repairs: &ParityRepairs,
     ) -> io::Result<()> {
-        let share = self.share;
-        let mut before = 0;
+        let (share, mut scan) = (self.share, lane.scan(segment));
+        let (mut before, mut is_repaired) = (0, false);
         loop {
             match scan
                 .next(|header| header.kind != FrameKind::Mark && share.contains(header.vnode))?
@@ -239,6 +240,12 @@ impl ReplayWorker<'_> {
                 ScanItem::Frame { offset, header, payload } => {
                     let position = LogPosition { segment: segment.number, offset };
                     self.add_frame(position, &header, payload)?;
+                }
+                ScanItem::Corrupt { range, .. }
+                    if !is_repaired
+                        && repairs.repair(lane.log, share.home.lane, segment.number)? =>
+                {
+                    (scan, is_repaired) = (lane.scan(segment).starting_at(range.start), true);
                 }
                 ScanItem::Corrupt { range, suspect } => {
                     let lane = suspect == AffectedVnodes::Lane;
@@ -289,7 +296,11 @@ impl ReplayWorker<'_> {
         self.report.frames += 1;
         if let Some(pages) = &self.pages {
             let frame = (kind, vnode, position);
-            return self.report.deferred.push(pages, frame, FramePayload::Read(payload));
+            return self.report.deferred.push(
+                (self.store, pages),
+                frame,
+                FramePayload::Read(payload),
+            );
         }
         let replayed =
             self.store.write(vnode, UnixMs(0), |vnode| vnode.replay(kind, position, payload));

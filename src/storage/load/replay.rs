@@ -250,10 +250,12 @@ impl VnodeWrite<'_> {
             "only live frames are relocated"
         );
         let KeyFrame { hash, key, payload, .. } = *frame;
-        // With its value, it spares the next scan the lookups of all frames of its size.
+        // With its value, it spares the next scan the lookups of all frames of its size. But its row
+        // in the page file grows.
         if self.vnode.has_keys_on_disk()
             && recall(&mut self.table, (self.vnode, self.store), hash, key)
             && payload.len() <= key.len() + WHOLE_SIZE_MAX
+            && !self.store.log().is_some_and(|log| log.is_low_on_space())
             && let Some(cold) = self.find(hash, key).and_then(ColdRecord::of)
         {
             self.install_loaded(&cold, payload);

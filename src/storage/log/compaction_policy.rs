@@ -8,7 +8,7 @@
 //! less of it is live. Under `maxdisk`, that size and the segments shrink to fit the lane's share,
 //! and [fewer dead bytes](dead_percent_within) are tolerated if the live ones leave too little room.
 //!
-//! On a full disk, every lane that is at least a fifth dead is compacted, however small it is.
+//! On a full disk, every lane with more than a few dead bytes is compacted, however small it is.
 //!
 //! A lane that is less than a quarter live is [rewritten](crate::compaction::rewrite)
 //! instead of scanned. Otherwise its oldest generation, a quarter of the lane, is rewritten if its
@@ -22,6 +22,8 @@
 
 use std::time::Duration;
 
+use super::space_reserve::RECLAIMED_DIVISOR;
+
 /// Default maximum segment size, in bytes. Larger segments bring no benefit.
 #[cfg(test)]
 pub(crate) const SEGMENT_SIZE_DEFAULT: u32 = 64 << 20;
@@ -29,8 +31,8 @@ pub(crate) const SEGMENT_SIZE_DEFAULT: u32 = 64 << 20;
 /// Segment size of a small store, in bytes.
 const SEGMENT_SIZE_MIN: u32 = 4 << 20;
 
-/// The same under a small `maxdisk`.
-const LIMITED_SEGMENT_SIZE_MIN: u64 = 256 << 10;
+/// The same on a small disk, or under a small `maxdisk`.
+pub(super) const LIMITED_SEGMENT_SIZE_MIN: u64 = 256 << 10;
 
 /// A lane's live bytes fill this many segments, unless those would exceed the configured size.
 const SEGMENTS_PER_LIVE_SET: u64 = 16;
@@ -100,9 +102,11 @@ impl LaneBytes {
         self.all > enough && self.all > self.active
     }
 
-    /// Whether compaction is worthwhile on a full disk: it frees at least one byte per four moved.
-    pub(crate) fn has_reclaimable(&self) -> bool {
-        self.all / 5 * 4 > self.live && self.all > self.active
+    /// Whether compaction is worthwhile on a full disk. Unless it `is_thorough`, it must free at
+    /// least one byte per four moved.
+    pub(crate) fn has_reclaimable(&self, is_thorough: bool) -> bool {
+        let dead_min = self.all / if is_thorough { RECLAIMED_DIVISOR } else { 5 };
+        self.all > self.live + dead_min && self.all > self.active
     }
 
     /// Whether so little is live that the whole lane should be rewritten. That moves at most a

@@ -91,18 +91,6 @@ fn open_size(buffer: &LaneBuffer) -> usize {
     changes.map_or(0, |frames| frames.len() + buffer.receipts.len())
 }
 
-/// Copies leave this fraction of a segment for seals.
-const SEAL_RESERVE_DIVISOR: u32 = 8;
-
-/// Whether a copy of `size` bytes leaves space for a group's seals. Without those it could neither
-/// serve reads, nor remove the segment that the copy is from.
-pub(crate) fn leaves_space_for_seals(log: &Log, size: usize) -> bool {
-    let lane = log.only_lane();
-    let needed = size as u64 + u64::from(lane.next_size() / SEAL_RESERVE_DIVISOR);
-    let free = || log.disk().space(log.dir()).map_or(u64::MAX, |space| space.free);
-    lane.reserved_space() >= needed || free() >= needed + u64::from(lane.next_size())
-}
-
 impl Log {
     fn only_lane(&self) -> &Lane {
         &self.core.lanes[0]

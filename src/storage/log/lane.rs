@@ -41,6 +41,7 @@ use super::frame::{self, FrameKind};
 use super::position::{LogPosition, pack_position, unpack_position};
 use super::prewrite::PrewrittenFrame;
 use super::segment::{self, SEGMENT_HEADER_SIZE, SegmentHeader};
+use super::space_reserve::SpaceState;
 use super::sync_watermark::SyncWatermark;
 use super::unwritten_frames::UnwrittenFrames;
 use super::unwritten_keys::UnwrittenKeys;
@@ -88,6 +89,7 @@ pub(super) struct LaneContext {
     pub(super) tick: Duration,
     pub(super) stopping: AtomicBool,
     pub(super) counts: IoCounters,
+    pub(super) space: SpaceState,
     ceiling: AtomicU64,
     ceiling_source: RwLock<Option<CeilingSource>>,
     has_fault: AtomicBool,
@@ -116,6 +118,7 @@ impl LaneContext {
             tick,
             stopping: AtomicBool::new(false),
             counts: IoCounters::default(),
+            space: SpaceState::default(),
             ceiling: AtomicU64::new(0),
             ceiling_source: RwLock::default(),
             has_fault: AtomicBool::new(false),
@@ -305,8 +308,10 @@ impl Lane {
     pub(super) fn start(&self, context: &LaneContext) -> io::Result<()> {
         let number = self.first_segment_number(&*context.disk)?;
         if self.wanted_size.load(Ordering::Acquire) == 0 {
+            let size_max =
+                context.segment_size.min(context.space.segment_size_max(context.head.lanes));
             // Until the live bytes are known: see `compaction_policy`.
-            self.set_segment_size(compaction_policy::segment_size(0, context.segment_size));
+            self.set_segment_size(compaction_policy::segment_size(0, size_max));
         }
         let has_space = {
             let mut next = self.next.lock();
@@ -819,6 +824,7 @@ impl Lane {
             }
             next.reserved = len;
             self.prepared.store(len, Ordering::Release);
+            context.space.record_allocation();
         }
         Ok(Arc::clone(file))
     }

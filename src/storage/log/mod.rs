@@ -167,7 +167,6 @@ pub struct Log {
     layout: LogLayout,
     fsync: AtomicU8,
     is_started: AtomicBool,
-    is_low_on_space: AtomicBool,
     core: Arc<LogCore>,
     /// For each vnode, the end of its newest frame.
     appended: Box<[AtomicU64]>,
@@ -233,7 +232,6 @@ impl Log {
             layout,
             fsync: AtomicU8::new(0),
             is_started: AtomicBool::new(false),
-            is_low_on_space: AtomicBool::new(false),
             core: Arc::new(core),
             appended: (0..vnode_capacity(vnodes)).map(|_| AtomicU64::new(0)).collect(),
             groups: CommitGroups::default(),
@@ -254,6 +252,7 @@ impl Log {
     /// [`Log::write_error`].
     pub fn start(&self, ceiling: Hlc) -> io::Result<()> {
         self.raise_ceiling(ceiling);
+        self.record_space(self.disk().space(&self.dir).unwrap_or_default(), false);
         for lane in &self.core.lanes {
             if let Some(newest) = lane.files.read().values().next_back() {
                 // The new segment takes the space that this one has left. If releasing it fails,
@@ -503,15 +502,22 @@ impl Log {
         sealed.map(|(&number, segment)| SegmentInfo { number, len: segment.len }).collect()
     }
 
-    /// All segments of a lane, as far as they are written.
+    /// The segments of a lane that have frames, as far as they are written.
     pub(super) fn written_segments(&self, lane: usize) -> Vec<SegmentInfo> {
+        let mut segments = self.begun_segments(lane);
+        segments.retain(|segment| segment.len > SEGMENT_HEADER_SIZE as u64);
+        segments
+    }
+
+    /// The same with those that have only a header.
+    fn begun_segments(&self, lane: usize) -> Vec<SegmentInfo> {
         let lane = &self.core.lanes[lane];
         let (end, files) = (position::unpack_position(lane.written()), lane.files.read());
         let segments = files.range(..=end.segment).map(|(&number, segment)| {
             let len = if number == end.segment { end.offset.into() } else { segment.len };
             SegmentInfo { number, len }
         });
-        segments.filter(|segment| segment.len > SEGMENT_HEADER_SIZE as u64).collect()
+        segments.filter(|segment| segment.len >= SEGMENT_HEADER_SIZE as u64).collect()
     }
 
     /// Whether an fsync of a segment has failed. Whatever it lost was appended again later.
@@ -556,7 +562,8 @@ impl Log {
         self.core.lanes[lane].file(number)?.read_at(offset, buffer)
     }
 
-    /// The same from the disk, not from the page cache.
+    /// The same as the next start would: by the file's name, and not from the page cache. A file that
+    /// something else has removed is empty.
     pub(super) fn read_uncached(
         &self,
         lane: usize,
@@ -564,7 +571,12 @@ impl Log {
         offset: u64,
         buffer: &mut [u8],
     ) -> io::Result<usize> {
-        self.core.lanes[lane].file(number)?.read_uncached(offset, buffer)
+        let lane = &self.core.lanes[lane];
+        let file =
+            disk::if_exists(self.disk().open(&lane.dir.join(segment::segment_name(number))))?;
+        // Afterwards, because `remove` may have run meanwhile.
+        lane.file(number)?;
+        file.map_or(Ok(0), |file| file.read_uncached(offset, buffer))
     }
 
     /// Durably truncates a sealed segment. If a snapshot shares the file, the snapshot's copy is
@@ -607,7 +619,7 @@ impl Log {
             let segment =
                 files.get(&number).filter(|segment| segment.stage == SegmentStage::Sealed);
             segment.ok_or(io::ErrorKind::NotFound)?;
-            self.disk().remove(&lane.dir.join(segment::segment_name(number)))?;
+            disk::remove_if_exists(&**self.disk(), &lane.dir.join(segment::segment_name(number)))?;
             files.remove(&number);
         }
         if self.lacks_space() {

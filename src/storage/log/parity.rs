@@ -1,15 +1,16 @@
-//! Parity files, with which the log of a `linear` group repairs its own bad blocks.
+//! Parity files, with which a log repairs its own bad blocks.
 //!
-//! Such a log is used whole or not at all. One flipped bit would cost a copy of all of it, and one on
-//! each replica would leave the group without any.
+//! A single node has no other copy. The log of a `linear` group is used whole or not at all, so one
+//! flipped bit on each replica would leave the group without any.
 //!
 //! ```text
 //! DIR/lane-00/0000000001.par    beside its segment
 //!
-//!  covered u64 │ window │ window │ …     little-endian
+//!  covered u32 │ size u32 │ window │ window │ …     little-endian
 //!
 //!  covered   how many bytes of the segment it is made of
-//!  window    the XOR of 32 consecutive parts of the segment, of 128 KiB each; the last may be shorter
+//!  size      of a window: 128 KiB, or less for a segment below 4 MiB
+//!  window    the XOR of 32 consecutive parts of the segment of that size; the last may be shorter
 //! ```
 //!
 //! Invariant: a repair is written only if all frames then pass their checksums. So a parity file that
@@ -27,13 +28,11 @@ use super::{Log, LogLayout};
 
 const HEAD_SIZE: u64 = 8;
 const BLOCK_SIZE: u64 = 4 << 10;
-const WINDOW_SIZE: u64 = 32 * BLOCK_SIZE;
-
-/// The bytes of a segment that share a window.
-const GROUP_SIZE: u64 = 32 * WINDOW_SIZE;
+const WINDOW_SIZE_MAX: u64 = 128 << 10;
+const PARTS_PER_WINDOW: u64 = 32;
 
 /// Most bytes of a segment that one step reads.
-const STEP_SIZE: u64 = 1 << 20;
+pub(crate) const STEP_SIZE: u64 = 1 << 20;
 
 /// The name of a segment's parity file.
 pub(crate) fn parity_file_name(number: u32) -> String {
@@ -50,9 +49,43 @@ pub(crate) fn xor(parity: &mut [u8], bytes: &[u8]) {
     rest.iter_mut().zip(other_rest).for_each(|(byte, other)| *byte ^= other);
 }
 
-/// Where the parity of a segment's byte is.
-const fn parity_offset(offset: u64) -> u64 {
-    HEAD_SIZE + offset / GROUP_SIZE * WINDOW_SIZE + offset % WINDOW_SIZE
+/// The head of a parity file.
+#[derive(Clone, Copy)]
+struct ParityHead {
+    covered: u64,
+    window: u64,
+}
+
+impl ParityHead {
+    /// That of a new file, for a segment of about this size.
+    fn new(segment_size: u32) -> ParityHead {
+        let window = (u64::from(segment_size) / PARTS_PER_WINDOW).next_multiple_of(BLOCK_SIZE);
+        ParityHead { covered: 0, window: window.clamp(BLOCK_SIZE, WINDOW_SIZE_MAX) }
+    }
+
+    /// `None` if it is not valid.
+    fn read(parity: &dyn DiskFile) -> io::Result<Option<ParityHead>> {
+        let mut bytes = [0; HEAD_SIZE as usize];
+        let both = parity.read_at(0, &mut bytes).map(|_| u64::from_le_bytes(bytes))?;
+        let head = ParityHead { covered: both & u64::from(u32::MAX), window: both >> 32 };
+        let is_valid = (BLOCK_SIZE..=WINDOW_SIZE_MAX).contains(&head.window)
+            && head.window.is_multiple_of(BLOCK_SIZE);
+        Ok(is_valid.then_some(head))
+    }
+
+    fn write(self, parity: &dyn DiskFile) -> io::Result<()> {
+        parity.write_at(0, &(self.window << 32 | self.covered).to_le_bytes())
+    }
+
+    /// The bytes of a segment that share a window.
+    const fn group_size(self) -> u64 {
+        PARTS_PER_WINDOW * self.window
+    }
+
+    /// Where the parity of a segment's byte is.
+    const fn parity_offset(self, offset: u64) -> u64 {
+        HEAD_SIZE + offset / self.group_size() * self.window + offset % self.window
+    }
 }
 
 /// Those beyond the end of the file are zeros.
@@ -61,12 +94,7 @@ fn read_padded(file: &dyn DiskFile, offset: u64, len: u64) -> io::Result<Vec<u8>
     file.read_at(offset, &mut bytes).map(|_| bytes)
 }
 
-fn read_covered(parity: &dyn DiskFile) -> io::Result<u64> {
-    let mut head = [0; HEAD_SIZE as usize];
-    parity.read_at(0, &mut head).map(|_| u64::from_le_bytes(head))
-}
-
-/// Keeps the parity files of a log of one lane up to date.
+/// Keeps the parity files of one lane up to date.
 #[derive(Debug, Default)]
 pub(crate) struct ParityWriter {
     /// The first segment that may have bytes without parity, and its length at the last step.
@@ -78,40 +106,42 @@ impl ParityWriter {
     ///
     /// # Errors
     /// The disk fails. That segment may stay without a valid parity file.
-    pub(crate) fn step(&mut self, log: &Log) -> io::Result<bool> {
-        let segments = log.written_segments(0);
+    pub(crate) fn step(&mut self, log: &Log, lane: usize) -> io::Result<bool> {
+        let segments = log.begun_segments(lane);
         let Some(next) = segments.iter().find(|it| (it.number, it.len) > self.reached) else {
             return Ok(false);
         };
         self.reached = (next.number, next.len);
-        let path = log.dir().join(lane_dir(0)).join(parity_file_name(next.number));
+        let path = log.dir().join(lane_dir(lane as u16)).join(parity_file_name(next.number));
         let parity = log.disk().open_or_create(&path, FileMode::Normal)?;
-        let mut from = read_covered(&*parity)?;
-        if from > next.len || from == 0 {
-            from = parity.set_len(0).map(|()| 0)?;
-        }
-        let end = next.len.min(from + STEP_SIZE).min((from + 1).next_multiple_of(GROUP_SIZE));
+        let head = match ParityHead::read(&*parity)? {
+            Some(head) if (1..=next.len).contains(&head.covered) => head,
+            _ => parity.set_len(0).map(|()| ParityHead::new(log.core.lanes[lane].next_size()))?,
+        };
+        let from = head.covered;
+        let end =
+            next.len.min(from + STEP_SIZE).min((from + 1).next_multiple_of(head.group_size()));
         if end > from {
             let mut bytes = vec![0; (end - from) as usize];
-            log.read_range(0, next.number, from, &mut bytes)?;
-            add_bytes(&*parity, from, &bytes)?;
+            log.read_range(lane, next.number, from, &mut bytes)?;
+            add_bytes(&*parity, head, &bytes)?;
         }
         self.reached.1 = end;
         Ok(end < next.len || segments.last() != Some(next))
     }
 }
 
-/// Adds the bytes of a segment from `offset` on, which share a window.
-fn add_bytes(parity: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
-    let (skipped, len) = (offset % WINDOW_SIZE, bytes.len() as u64);
-    let (first, rest) = bytes.split_at(len.min(WINDOW_SIZE - skipped) as usize);
-    let touched = if rest.is_empty() { skipped..skipped + len } else { 0..WINDOW_SIZE };
-    let start = parity_offset(offset - skipped) + touched.start;
+/// Adds the next bytes of a segment, which share a window.
+fn add_bytes(parity: &dyn DiskFile, head: ParityHead, bytes: &[u8]) -> io::Result<()> {
+    let (skipped, len) = (head.covered % head.window, bytes.len() as u64);
+    let (first, rest) = bytes.split_at(len.min(head.window - skipped) as usize);
+    let touched = if rest.is_empty() { skipped..skipped + len } else { 0..head.window };
+    let start = head.parity_offset(head.covered - skipped) + touched.start;
     let mut window = read_padded(parity, start, touched.end - touched.start)?;
     xor(&mut window[(skipped - touched.start) as usize..], first);
-    rest.chunks(WINDOW_SIZE as usize).for_each(|part| xor(&mut window, part));
+    rest.chunks(head.window as usize).for_each(|part| xor(&mut window, part));
     parity.write_at(start, &window)?;
-    parity.write_at(0, &(offset + len).to_le_bytes())
+    ParityHead { covered: head.covered + len, ..head }.write(parity)
 }
 
 /// Repairs the segments of a closed log of one lane as far as their parity files allow, and returns
@@ -120,26 +150,58 @@ fn add_bytes(parity: &dyn DiskFile, offset: u64, bytes: &[u8]) -> io::Result<()>
 /// # Errors
 /// The disk fails.
 pub fn repair_log(disk: &dyn Disk, dir: &Path, layout: LogLayout) -> io::Result<Vec<String>> {
-    let (dir, mut repaired) = (dir.join(lane_dir(0)), Vec::new());
-    for number in disk.list(&dir)?.iter().filter_map(|name| segment_number(name)) {
-        let Some(parity) = if_exists(disk.open(&dir.join(parity_file_name(number))))? else {
-            continue;
-        };
-        let segment = disk.open(&dir.join(segment_name(number)))?;
-        let (home, covered) = (LaneIdentity { layout, lane: 0 }, read_covered(&*parity)?);
-        let blocks = BTreeMap::new();
-        if (SegmentRepair { segment: &*segment, parity: &*parity, home, covered, blocks }).run()? {
+    let (names, mut repaired) = (disk.list(&dir.join(lane_dir(0)))?, Vec::new());
+    for number in names.iter().filter_map(|name| segment_number(name)) {
+        if repair_segment(disk, dir, LaneIdentity { layout, lane: 0 }, number)? {
             repaired.push(segment_name(number));
         }
     }
     Ok(repaired)
 }
 
+impl Log {
+    /// Extends the parity of the newest segments over what [`Log::close`] has appended. It is optional,
+    /// so a failure is ignored. A group's log is left out, because its next load truncates that.
+    pub fn cover_end(&self) {
+        for lane in (0..self.lanes()).filter(|_| !self.has_entries()) {
+            let newest = self.begun_segments(lane).last().map_or(0, |it| it.number);
+            let mut writer = ParityWriter { reached: (newest, 0) };
+            while writer.step(self, lane).unwrap_or(false) {}
+        }
+    }
+
+    /// Repairs a segment if its parity file allows that, and returns whether it has. The log may be in
+    /// use, since the bytes of a segment never change once they are written.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub(crate) fn repair_segment(&self, lane: usize, number: u32) -> io::Result<bool> {
+        let home = LaneIdentity { layout: self.layout(), lane: lane as u16 };
+        repair_segment(&**self.disk(), self.dir(), home, number)
+    }
+}
+
+fn repair_segment(
+    disk: &dyn Disk,
+    dir: &Path,
+    home: LaneIdentity,
+    number: u32,
+) -> io::Result<bool> {
+    let open = |name: String| if_exists(disk.open(&dir.join(lane_dir(home.lane)).join(name)));
+    let Some((parity, segment)) = open(parity_file_name(number))?.zip(open(segment_name(number))?)
+    else {
+        return Ok(false);
+    };
+    let Some(head) = ParityHead::read(&*parity)? else { return Ok(false) };
+    SegmentRepair { segment: &*segment, parity: &*parity, home, head, blocks: BTreeMap::new() }
+        .run()
+}
+
 struct SegmentRepair<'a> {
     segment: &'a dyn DiskFile,
     parity: &'a dyn DiskFile,
     home: LaneIdentity,
-    covered: u64,
+    head: ParityHead,
     /// The rebuilt blocks, by their offsets.
     blocks: BTreeMap<u64, Vec<u8>>,
 }
@@ -147,7 +209,7 @@ struct SegmentRepair<'a> {
 impl SegmentRepair<'_> {
     /// Returns whether it has changed the segment.
     fn run(mut self) -> io::Result<bool> {
-        if self.covered > self.segment.len()? {
+        if self.head.covered > self.segment.len()? {
             return Ok(false);
         }
         while let Some(damage) = self.first_damage()? {
@@ -156,7 +218,7 @@ impl SegmentRepair<'_> {
             }
         }
         self.blocks.iter().try_for_each(|(&offset, block)| self.segment.write_at(offset, block))?;
-        self.segment.sync().map(|()| !self.blocks.is_empty())
+        if self.blocks.is_empty() { Ok(false) } else { self.segment.sync().map(|()| true) }
     }
 
     /// Reads the segment with the rebuilt blocks.
@@ -186,7 +248,7 @@ impl SegmentRepair<'_> {
             match scan.next(|_| true)? {
                 ScanItem::End => return Ok(None),
                 ScanItem::Corrupt { range, .. } => {
-                    return Ok((range.start < self.covered).then_some(range));
+                    return Ok((range.start < self.head.covered).then_some(range));
                 }
                 ScanItem::Frame { .. } => {}
             }
@@ -195,10 +257,11 @@ impl SegmentRepair<'_> {
 
     /// The block at `offset` as the parity and the other blocks give it, if it is not that now.
     fn rebuild(&self, offset: u64) -> io::Result<Option<Vec<u8>>> {
-        let len_at = |offset: u64| BLOCK_SIZE.min(self.covered - offset);
-        let mut block = read_padded(self.parity, parity_offset(offset), BLOCK_SIZE)?;
-        let first = offset - offset % GROUP_SIZE + offset % WINDOW_SIZE;
-        let column = (first..self.covered.min(first + GROUP_SIZE)).step_by(WINDOW_SIZE as usize);
+        let len_at = |offset: u64| BLOCK_SIZE.min(self.head.covered - offset);
+        let mut block = read_padded(self.parity, self.head.parity_offset(offset), BLOCK_SIZE)?;
+        let (window, group) = (self.head.window, self.head.group_size());
+        let first = offset - offset % group + offset % window;
+        let column = (first..self.head.covered.min(first + group)).step_by(window as usize);
         for other in column.filter(|&other| other != offset) {
             xor(&mut block, &read_padded(self.segment, other, len_at(other))?);
         }
@@ -211,12 +274,12 @@ impl SegmentRepair<'_> {
     /// damage is a later one then.
     fn repair(&mut self, damage: &Range<u64>) -> io::Result<bool> {
         let (first, mut rebuilt) = (damage.start - damage.start % BLOCK_SIZE, Vec::new());
-        for offset in (first..damage.end.min(self.covered)).step_by(BLOCK_SIZE as usize) {
+        for offset in (first..damage.end.min(self.head.covered)).step_by(BLOCK_SIZE as usize) {
             rebuilt.extend(self.rebuild(offset)?.map(|block| (offset, block)));
         }
-        let before = self.blocks.clone();
+        let (before, window) = (self.blocks.clone(), self.head.window);
         let adjacent = rebuilt.iter().enumerate().map(|(nth, (first, _))| {
-            &rebuilt[nth..rebuilt.partition_point(|(offset, _)| *offset < first + WINDOW_SIZE)]
+            &rebuilt[nth..rebuilt.partition_point(|(offset, _)| *offset < first + window)]
         });
         for attempt in adjacent.chain(rebuilt.chunks(1)) {
             self.blocks.extend(attempt.iter().cloned());
@@ -260,11 +323,11 @@ mod tests {
             log.append(VnodeId(1), FrameKind::State, |out| out.extend_from_slice(&payload));
             if random.u8(..4) == 0 {
                 log.sync().unwrap();
-                parity.step(&log).unwrap();
+                parity.step(&log, 0).unwrap();
             }
         }
         log.close().unwrap();
-        while parity.step(&log).unwrap() {}
+        while parity.step(&log, 0).unwrap() {}
         disk
     }
 
@@ -294,7 +357,7 @@ mod tests {
         assert!(!repair(&[]));
         assert!(!repair(&[
             5_000..5_001,
-            5_002 + WINDOW_SIZE as usize..5_003 + WINDOW_SIZE as usize
+            5_002 + WINDOW_SIZE_MAX as usize..5_003 + WINDOW_SIZE_MAX as usize
         ]));
     }
 
@@ -302,9 +365,11 @@ mod tests {
     fn format_is_stable() {
         let (disk, path) = (SimDisk::default(), Path::new("/file"));
         let file = disk.create(path).unwrap();
-        add_bytes(&*file, 0, &[1, 2, 4]).unwrap();
-        add_bytes(&*file, WINDOW_SIZE + 1, &[3]).unwrap();
-        assert_eq!(disk.bytes(path).unwrap(), [2, 0, 2, 0, 0, 0, 0, 0, 1, 1, 4]);
-        assert_eq!([(4 << 20) - 1, 4 << 20].map(parity_offset), [131_079, 131_080]);
+        let head = ParityHead::new(64 << 20);
+        add_bytes(&*file, head, &[1, 2, 4]).unwrap();
+        add_bytes(&*file, ParityHead { covered: head.window + 1, ..head }, &[3]).unwrap();
+        assert_eq!(disk.bytes(path).unwrap(), [2, 0, 2, 0, 0, 0, 2, 0, 1, 1, 4]);
+        assert_eq!([(4 << 20) - 1, 4 << 20].map(|it| head.parity_offset(it)), [131_079, 131_080]);
+        assert_eq!([1, 1 << 20].map(|size| ParityHead::new(size).window), [4 << 10, 32 << 10]);
     }
 }

@@ -71,7 +71,7 @@ impl DiskCalls {
     #[inline]
     pub fn of_process() -> &'static DiskCalls {
         static CALLS: DiskCalls = DiskCalls::new();
-        if_simulated!(calls_of_simulated_process());
+        if_simulated!(crate::process_local::process_local(DiskCalls::new));
         &CALLS
     }
 
@@ -298,20 +298,6 @@ impl DiskFile for TimedFile {
     fn is_linked(&self) -> io::Result<bool> {
         timed(ACCESS, || self.file().is_linked())
     }
-}
-
-#[cfg(any(test, feature = "simulation"))]
-fn calls_of_simulated_process() -> &'static DiskCalls {
-    use std::cell::RefCell;
-    use std::collections::BTreeMap;
-
-    use kvorum_runtime::simulator::{ProcessId, current_process};
-
-    thread_local! {
-        static ALL: RefCell<BTreeMap<ProcessId, &'static DiskCalls>> = RefCell::default();
-    }
-    let new = || &*Box::leak(Box::new(DiskCalls::new()));
-    ALL.with_borrow_mut(|all| *all.entry(current_process()).or_insert_with(new))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub mod decommission;
 pub(crate) mod dir_lock;
 pub mod directory_record;
 mod file_check;
+mod file_mirror;
 mod job_times;
 pub mod log_owner;
 pub mod peer_addresses;
@@ -59,6 +60,7 @@ use cluster_identity::{ClusterIdentity, RotatedIdentity};
 use dir_lock::{DirLock, lock};
 use directory_record::DirectoryRecord;
 use file_check::{DamagedFiles, check_files, lasting_files_in};
+use file_mirror::{FileChange, FileMirror};
 use log_owner::{LogOwner, discard_owners};
 use state_file::{NodeStateFile, PartialRepair, format, parse};
 
@@ -240,6 +242,7 @@ impl NodeState {
         // Only now, or a crash in between would hide the new mount.
         lock.mark_cache();
         [FILE, peer_incarnations::FILE].into_iter().for_each(|name| reserve_replacement(dir, name));
+        FileMirror::of_process().watch(dir)?;
         Ok(NodeState {
             dir: dir.to_owned(),
             log_owner: LogOwner::of(&state),
@@ -766,20 +769,26 @@ fn replace_private(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result
 
 fn replace_with_mode(dir: &Path, name: &str, text: &[u8], mode: FileMode) -> io::Result<()> {
     let (fresh, disk) = (dir.join(format!("{name}.new")), local_disk());
-    // Not truncated first, which would give away its reserved space.
-    let file = disk.open_or_create(&fresh, mode)?;
-    file.write_at(0, text)?;
-    file.set_len(text.len() as u64)?;
-    file.sync()?;
-    disk.rename(&fresh, &dir.join(name))?;
-    disk.sync_dir(dir)
+    let path = dir.join(name);
+    FileMirror::of_process().write(&path, FileChange::Replace(text), || {
+        // Not truncated first, which would give away its reserved space.
+        let file = disk.open_or_create(&fresh, mode)?;
+        file.write_at(0, text)?;
+        file.set_len(text.len() as u64)?;
+        file.sync()?;
+        disk.rename(&fresh, &path)?;
+        disk.sync_dir(dir)
+    })
 }
 
 /// Appends a frame to a file, durably.
 fn append(dir: &Path, name: &str, frame: &[u8]) -> io::Result<()> {
-    let file = local_disk().open(&dir.join(name))?;
-    file.write_at(file.len()?, frame)?;
-    file.sync()
+    let path = dir.join(name);
+    FileMirror::of_process().write(&path, FileChange::Append(frame), || {
+        let file = local_disk().open(&path)?;
+        file.write_at(file.len()?, frame)?;
+        file.sync()
+    })
 }
 
 /// A random nonce that identifies one start. Never 0, which means none.

@@ -107,8 +107,9 @@ impl Store {
         });
         read.inspect_err(|why| {
             if why.kind() == io::ErrorKind::InvalidData {
-                self.damage.record_key(vnode, &cold.key);
+                // In this order, so that the repair of the key knows of the segment.
                 self.damage.record_segment(log.lane(vnode), cold.position.segment);
+                self.damage.record_key(vnode, &cold.key);
             }
         })
     }

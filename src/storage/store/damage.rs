@@ -5,7 +5,8 @@
 //!         └───────────► unreadable key ──► the node fetches a copy ─► the reader goes on
 //! ```
 //!
-//! Memory still has all that a damaged frame has said, except the value of a cold key.
+//! Memory still has all that a damaged frame has said, except the value of a cold key. A single node
+//! can fetch no copy, so it first tries the segment's [parity](crate::log::parity).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ use kvorum_base::id::VnodeId;
 use kvorum_runtime::lock::{Condvar, Mutex};
 use kvorum_runtime::time::Instant;
 
+use crate::log::Log;
 use crate::log::segment::{lane_dir, segment_name};
 
 /// Most unreadable keys that are listed. Further ones are found again later.
@@ -42,6 +44,8 @@ struct DamageState {
     keys: BTreeMap<(VnodeId, Vec<u8>), Instant>,
     /// The damaged segments, by lane and number.
     segments: BTreeSet<(usize, u32)>,
+    /// Those of them whose parity has not been tried.
+    untried: BTreeSet<(usize, u32)>,
     /// The segments whose key files are damaged.
     key_files: BTreeSet<(usize, u32)>,
     /// The paths of the files that the repairer has not heard of.
@@ -68,8 +72,20 @@ impl DamageLog {
     pub fn record_segment(&self, lane: usize, number: u32) {
         let mut state = self.state.lock();
         if state.segments.insert((lane, number)) {
+            state.untried.insert((lane, number));
             state.unreported.insert(path_in_log(lane, &segment_name(number)));
             self.wake_repairer();
+        }
+    }
+
+    /// Repairs the new damage of `log` in place, as far as its parity allows. Blocks on the disk.
+    pub fn repair_from_parity(&self, log: &Log) {
+        let untried = std::mem::take(&mut self.state.lock().untried);
+        // After a failure of the disk, compaction does what it can.
+        for segment in untried {
+            if log.repair_segment(segment.0, segment.1).unwrap_or(false) {
+                self.state.lock().segments.remove(&segment);
+            }
         }
     }
 
@@ -152,8 +168,10 @@ impl DamageLog {
 
     /// The newest damaged segment of a lane. Those before `oldest` have been removed.
     pub(crate) fn last_segment(&self, lane: usize, oldest: u32) -> Option<u32> {
-        let segments = &mut self.state.lock().segments;
-        segments.retain(|&(of, number)| of != lane || number >= oldest);
+        let DamageState { segments, untried, .. } = &mut *self.state.lock();
+        let is_kept = |&(of, number): &(usize, u32)| of != lane || number >= oldest;
+        segments.retain(is_kept);
+        untried.retain(is_kept);
         segments.range((lane, 0)..=(lane, u32::MAX)).next_back().map(|&(_, number)| number)
     }
 

@@ -6,6 +6,7 @@ use kvorum_value::entry::Entry;
 use kvorum_value::mutation::Mutation;
 use kvorum_value::view::ValueKind;
 
+use super::overflow::hash_range::DEAD_DIVISOR;
 use super::txn::{StagedFrames, TxnGuard};
 use super::vnode_read::VnodeRead;
 use super::vnode_write::VnodeWrite;
@@ -20,6 +21,12 @@ impl Store {
     pub fn has_space_for(&self, vnode: VnodeId, size: usize) -> bool {
         size <= UNCHECKED_SIZE_MAX
             || self.log().is_none_or(|log| log.has_space_for(vnode, size as u64))
+    }
+
+    /// By how much deletes and compaction may enlarge the page file. The keys that they recall leave
+    /// dead rows, and displace other keys from memory.
+    pub fn page_file_headroom(&self) -> u64 {
+        (self.overflow.bytes() / DEAD_DIVISOR).min(self.sweep.budget()) as u64
     }
 }
 

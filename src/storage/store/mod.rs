@@ -249,8 +249,8 @@ pub(super) struct VnodeState {
     pub(super) may_lack_base: bool,
     /// Whether frames are missing from its replayed log.
     pub(super) lacks_frames: bool,
-    /// Whether a replay has deferred frames of it, which an appended state would supersede.
-    has_deferred_frames: bool,
+    /// From this stripe on, a replay has deferred frames, which an appended state would supersede.
+    first_deferred_stripe: Option<u8>,
     /// Keys that expire or have expiring fields, by time.
     expiry_index: ExpiryIndex,
     /// The GC watermark and the keys waiting for it.

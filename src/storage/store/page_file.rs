@@ -131,6 +131,7 @@ pub(crate) struct PageFile {
     reads: AtomicU64,
     serial: AtomicU32,
     has_failed_write: AtomicBool,
+    lacks_space: AtomicBool,
     damage: Arc<DamageLog>,
 }
 
@@ -163,6 +164,7 @@ impl PageFile {
         PageFile {
             damage,
             has_failed_write: AtomicBool::new(false),
+            lacks_space: AtomicBool::new(false),
             disk,
             path,
             file: OnceLock::new(),
@@ -187,6 +189,26 @@ impl PageFile {
     /// Whether the last page could not be written.
     pub(super) fn has_failed_write(&self) -> bool {
         self.has_failed_write.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the disk is nearly full. The file then takes no more space than its pages need,
+    /// although deletes and compaction rewrite them.
+    pub(crate) fn set_lacks_space(&self, lacks_space: bool) {
+        self.lacks_space.store(lacks_space, Ordering::Relaxed);
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.lacks_space.load(Ordering::Relaxed)
+    }
+
+    fn free_extent(&self, offset: u64, len: u32) {
+        let len = extent_len(len);
+        // First, because the extent may be allocated again as soon as it is free.
+        let discard = |file: &Arc<dyn DiskFile>| file.discard(offset..offset + len).is_ok();
+        let is_returned = self.lacks_space() && self.file.get().is_some_and(discard);
+        let mut extents = self.extents.lock();
+        extents.free(offset, len);
+        extents.peak -= if is_returned { len } else { 0 };
     }
 
     /// Number of pages read so far.
@@ -344,7 +366,7 @@ impl Extent {
 impl Drop for Extent {
     fn drop(&mut self) {
         if self.len > 0 {
-            self.file.extents.lock().free(self.offset, extent_len(self.len));
+            self.file.free_extent(self.offset, self.len);
         }
     }
 }
@@ -366,7 +388,7 @@ impl PageStore for PageFile {
     }
 
     fn free(&self, page: PageId) {
-        self.extents.lock().free(page.offset, extent_len(page.len));
+        self.free_extent(page.offset, page.len);
     }
 
     fn cached_bytes(&self) -> &AtomicUsize {

@@ -39,16 +39,22 @@ impl Store {
         self.exceeds_budget() && is_full()
     }
 
-    /// Keeps sweeps from appending to a vnode, until it is [complete](Self::spill_replayed).
-    pub(crate) fn mark_deferred(&self, vnode: VnodeId) {
-        self.state(vnode).has_deferred_frames = true;
+    /// The [stripe](crate::load::deferred) of a key.
+    pub(crate) fn stripe_of(&self, key: &[u8]) -> u8 {
+        (self.seed().hash_key(key) >> 32) as u8
     }
 
-    /// Spills the values of a vnode whose replay is complete, as far as the budget requires.
-    pub(crate) fn spill_replayed(&self, vnode: VnodeId) {
+    /// Keeps sweeps from appending to a vnode, until it is [complete](Self::spill_replayed).
+    pub(crate) fn mark_deferred(&self, vnode: VnodeId) {
+        self.state(vnode).first_deferred_stripe = Some(0);
+    }
+
+    /// Spills the values of a vnode as far as the budget requires. Its replay is complete, except from
+    /// the stripe `unfinished` on.
+    pub(crate) fn spill_replayed(&self, vnode: VnodeId, unfinished: Option<u8>) {
         let Some(log) = self.log() else { return };
         let mut buckets_left = self.write(vnode, UnixMs(0), |keys| {
-            (keys.vnode.has_deferred_frames, keys.vnode.idle_buckets) = (false, 0);
+            (keys.vnode.first_deferred_stripe, keys.vnode.idle_buckets) = (unfinished, 0);
             PASSES * keys.table.buckets()
         });
         while buckets_left > 0 && self.used() > self.spill_limit() && log.write_error().is_none() {

@@ -599,9 +599,14 @@ impl VnodeWrite<'_> {
                 self.vnode.idle_buckets = 0;
                 continue;
             }
+            let deferred = self.vnode.first_deferred_stripe;
             match decide_spill(block, before, journal) {
                 SpillDecision::Keep => continue,
-                SpillDecision::Append if self.vnode.has_deferred_frames => continue,
+                SpillDecision::Append
+                    if deferred.is_some_and(|first| store.stripe_of(block.key()) >= first) =>
+                {
+                    continue;
+                }
                 SpillDecision::Append if store.is_replaying() && !appends => continue,
                 // The vnode is not idle: the disk may have space at the next pass.
                 SpillDecision::Append

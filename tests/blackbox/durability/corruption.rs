@@ -53,7 +53,8 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Flips a bit in the middle of the victim's value on disk, and returns the path of that segment.
+/// Flips a bit in the middle of the victim's value on disk, and returns the path of that segment. Its
+/// parity is lost too.
 fn corrupt_victim(dir: &Path) -> PathBuf {
     let needle = value(VICTIM);
     for path in segments(&dir.join("log")) {
@@ -63,6 +64,7 @@ fn corrupt_victim(dir: &Path) -> PathBuf {
             let at = at + needle.len() / 2;
             let file = fs::OpenOptions::new().write(true).open(&path).expect("a segment");
             file.write_all_at(&[bytes[at] ^ 0x10], at as u64).expect("a segment can be written");
+            let _ = fs::remove_file(path.with_extension("par"));
             return path;
         }
     }

@@ -376,6 +376,7 @@ fn damaged_log_serves_all_but_the_damaged_record() {
         let mut bytes = fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(victim.len()).position(|window| window == victim) {
             bytes[at + 100] ^= 0x10;
+            fs::remove_file(path.with_extension("par")).unwrap();
             fs::write(path, bytes).unwrap();
         }
     }

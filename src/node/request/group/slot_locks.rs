@@ -31,8 +31,6 @@ use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
-use kvorum_command::spec::ExecKind;
-use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_command::table::lookup_spec;
 use kvorum_command::txn::{TxnRequest, TxnStep, specs};
 use kvorum_linear::txn::TxnRule;
@@ -140,8 +138,7 @@ pub(in crate::request) fn wanted_slots(request: &Request<'_>) -> SlotSet {
     let mut keys = keys_of(request).filter(|key| !is_txn_table_key(key)).peekable();
     let is_flush = |step: &TxnStep<'_>| {
         let TxnStep::Command(args) = step else { return false };
-        let run = lookup_spec(args).map(|spec| spec.run);
-        matches!(run, Ok(ExecKind::FanOut(FanOutCommand::Flush | FanOutCommand::FlushDb)))
+        lookup_spec(args).is_ok_and(|spec| spec.is_flush())
     };
     let flushes =
         || TxnRequest::decode(request.args).is_some_and(|it| it.steps.iter().any(is_flush));

@@ -23,7 +23,7 @@ const BASE_SIZE_MAX: Threshold = Threshold { product: 256 << 10, tests: 4 << 10 
 const RECENT_DIVISOR: usize = 8;
 
 /// Removed rows may have this fraction of the bytes of the live ones.
-const DEAD_DIVISOR: usize = 3;
+pub(in crate::store) const DEAD_DIVISOR: usize = 3;
 
 const BASE: usize = 0;
 const RECENT: usize = 1;
@@ -110,7 +110,9 @@ impl OverflowRange {
     ) -> io::Result<Vec<OverflowRange>> {
         let [base, recent] =
             self.runs.each_ref().map(|run| run.as_ref().map_or(0, |run| run.size().bytes));
-        let keeps_base = !new.is_empty() && recent + bytes_of(new) <= base / RECENT_DIVISOR;
+        let keeps_base = !new.is_empty()
+            && recent + bytes_of(new) <= base / RECENT_DIVISOR
+            && !file.lacks_space();
         let old = self.runs[if keeps_base { RECENT } else { BASE }..].iter().flatten();
         let pages = old.clone().map(|run| run.read(run.all_pages(), read));
         let pages = pages.collect::<io::Result<Vec<_>>>()?;

@@ -23,7 +23,7 @@ pub mod due_keys;
 #[cfg(any(test, feature = "simulation"))]
 pub mod eager_moves;
 pub mod fetch;
-mod hash_range;
+pub(super) mod hash_range;
 pub(crate) mod key_sweep;
 pub mod recall;
 mod row;
@@ -94,7 +94,7 @@ impl OverflowTotals {
         self.keys.load(Relaxed)
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(in crate::store) fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
     }
 
