@@ -6,8 +6,6 @@ pub mod compaction;
 pub mod load;
 pub mod log;
 pub mod node_state;
-#[cfg(any(test, feature = "simulation"))]
-mod process_local;
 pub mod scrub;
 pub mod store;
 

@@ -25,6 +25,8 @@ pub(super) mod lane;
 pub mod parity;
 pub mod position;
 pub mod prewrite;
+#[cfg(any(test, feature = "simulation"))]
+pub(super) mod process_local;
 pub mod scan;
 pub mod segment;
 mod segments;

@@ -29,8 +29,9 @@ pub(super) const RECLAIMED_DIVISOR: u64 = 64;
 /// It is at most this part of the disk.
 const DISK_DIVISOR: u64 = 16;
 
-/// A segment is at most this part of a small disk, so that several fit in the reserve.
-const SEGMENT_DIVISOR: u64 = 16 * DISK_DIVISOR;
+/// A segment is at most this part of a small disk, so that the reserve can take a copy of it. The last
+/// ones are up to four times smaller, because the disk is measured once for each.
+const SEGMENT_DIVISOR: u64 = 4 * DISK_DIVISOR;
 
 /// Without a next segment, deletes leave the first part of the active one. Compaction leaves the
 /// second, for flushes and a group's seals, and flushes leave the third.
@@ -59,6 +60,7 @@ pub(super) struct SpaceState {
     is_compaction_futile: AtomicBool,
     /// 0 if it is not known.
     disk_size: AtomicU64,
+    free: AtomicU64,
     watcher: OnceLock<Arc<Notify>>,
 }
 
@@ -75,7 +77,9 @@ impl SpaceState {
 
     /// The largest segment that the disk allows for so many lanes.
     pub(super) fn segment_size_max(&self, lanes: u16) -> u32 {
-        let size = self.disk_size.load(Relaxed) / SEGMENT_DIVISOR / u64::from(lanes);
+        let most = self.disk_size.load(Relaxed) / SEGMENT_DIVISOR;
+        let size =
+            (self.free.load(Relaxed) / DISK_DIVISOR).clamp(most / 4, most) / u64::from(lanes);
         let size = size.checked_ilog2().map_or(u64::MAX, |log| 1 << log);
         size.clamp(LIMITED_SEGMENT_SIZE_MIN, u32::MAX.into()) as u32
     }
@@ -94,6 +98,7 @@ impl Log {
     /// Records a measurement of its disk, and the answer of [`is_low`].
     pub fn record_space(&self, space: DiskSpace, is_low: bool) {
         self.space().disk_size.store(space.used.saturating_add(space.free), Relaxed);
+        self.space().free.store(space.free, Relaxed);
         self.space().is_low.store(is_low, Relaxed);
     }
 

@@ -71,7 +71,7 @@ impl DiskCalls {
     #[inline]
     pub fn of_process() -> &'static DiskCalls {
         static CALLS: DiskCalls = DiskCalls::new();
-        if_simulated!(crate::process_local::process_local(DiskCalls::new));
+        if_simulated!(crate::log::process_local::process_local(DiskCalls::new));
         &CALLS
     }
 

@@ -50,7 +50,7 @@ impl FileMirror {
 
     pub(super) fn of_process() -> &'static FileMirror {
         static MIRROR: FileMirror = FileMirror::new();
-        if_simulated!(crate::process_local::process_local(FileMirror::new));
+        if_simulated!(crate::log::process_local::process_local(FileMirror::new));
         &MIRROR
     }
 
