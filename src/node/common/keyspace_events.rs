@@ -63,12 +63,35 @@ pub(crate) struct KeyspaceEvents {
     pub(crate) messages: Vec<PendingMessage>,
     /// While set, collects the keys of `keymiss` events, which another node will emit.
     pub(crate) held_misses: Option<Vec<Vec<u8>>>,
+    /// The keys whose expiry was announced since the [mark](Self::mark), if there is one.
+    expired_since_mark: Option<Vec<Vec<u8>>>,
 }
+
+/// The numbers of messages and invalidations before a transaction.
+pub(crate) struct EventMark(usize, usize);
 
 impl KeyspaceEvents {
     /// Whether events or invalidations are collected.
     pub(crate) const fn is_enabled(&self) -> bool {
         self.is_tracked || self.classes.is_enabled()
+    }
+
+    /// Begins the events of a transaction that may be undone.
+    pub(crate) fn mark(&mut self) -> EventMark {
+        self.expired_since_mark = Some(Vec::new());
+        EventMark(self.messages.len(), self.changed.len())
+    }
+
+    /// Keeps the events since the mark.
+    pub(crate) fn keep(&mut self, _: EventMark) {
+        self.expired_since_mark = None;
+    }
+
+    /// Drops the events since the mark. Keys have expired all the same, and that is announced only once.
+    pub(crate) fn undo(&mut self, EventMark(messages, changed): EventMark) {
+        self.messages.truncate(messages);
+        self.changed.truncate(changed);
+        self.expired_since_mark.take().iter().flatten().for_each(|key| self.on_expired(key));
     }
 
     /// Emits an event for a key, given by its stored name.
@@ -113,6 +136,7 @@ impl KeyspaceEvents {
             && let Some(at) = keys.expired_at(key)
             && expired_events.should_announce(keys.vnode_id(), key, at)
         {
+            self.expired_since_mark.iter_mut().for_each(|keys| keys.push(key.to_vec()));
             self.on_expired(key);
         }
         exists

@@ -219,7 +219,8 @@ fn large_write_to_full_disks_is_not_acknowledged_on_links_from_a_recovery() {
     simulate(|| {
         for commands in ["HSET hash field LONG", "MULTI;HSET hash field LONG;SET key 1;EXEC"] {
             let cluster = &start(3, QUORUM, "--segment-size 1mb");
-            [2, 3].into_iter().for_each(|node| cluster.set_disk_full(node, true));
+            // With less, they would report that only their reserve is left.
+            [2, 3].into_iter().for_each(|node| cluster.set_disk_space(node, Some(1 << 20)));
             let (mut client, long) = (cluster.client(1), random_text(3 << 20));
             let send = |words: &str| client.run(&words.replace("LONG", &long)).expect("a reply");
             let reply = Vec::from_iter(commands.split(';').map(send)).pop().unwrap();
@@ -472,7 +473,7 @@ fn cluster_that_starts_on_full_disks_serves_reads() {
             run(cluster, 1, "KV.QUORUM W 3 SET key old");
             (1..=3).for_each(|node| assert!(cluster.terminate(node).success()));
             (1..=3).for_each(|node| cluster.power_off(node));
-            (1..=3).for_each(|node| cluster.set_disk_space(node, Some(16 << 10)));
+            (1..=3).for_each(|node| cluster.set_disk_space(node, Some(4 << 10)));
             (1..=3).for_each(|node| cluster.launch(node));
             (1..=3).for_each(|node| await_log(cluster, node, "WAL is not writable; rejecting"));
             settle();
@@ -504,10 +505,13 @@ fn compaction_on_a_full_disk_leaves_space_for_linear_reads() {
         let value = random_text(20_000);
         run_each(cluster, 1, 0..200, &format!("SET k:# {value}"));
         run_each(cluster, 1, 100..200, &format!("SET k:# {value}"));
-        cluster.set_disk_full(1, true);
-        let is_rejected = |_| try_run(cluster, 1, &format!("SET k:199 {value}")) != Value::ok();
-        assert!((0..200).any(is_rejected));
-        await_log(cluster, 1, "compaction failed");
+        // Another program takes whatever compaction frees.
+        let has_failed = |_| {
+            cluster.set_disk_full(1, true);
+            try_run(cluster, 1, &format!("SET k:199 {value}"));
+            cluster.log_text(1).contains("compaction failed")
+        };
+        assert!((0..20_000).any(has_failed));
         settle();
         assert!(try_run(cluster, 1, "GET k:0") == Value::bulk(&value));
     });

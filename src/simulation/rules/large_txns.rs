@@ -25,7 +25,7 @@ fn exec_each(cluster: &Cluster, node: usize, commands: &str) -> Value {
 }
 
 #[test]
-fn txn_whose_values_exceed_the_free_space_is_refused_before_it_begins() {
+fn txn_whose_values_exceed_the_free_space_changes_nothing() {
     simulate(|| {
         for (level, args) in [(EVENTUAL, ""), (QUORUM, "--maxmemory 3mb")] {
             let cluster = &start(3, level, &format!("--segment-size 1mb {args}"));

@@ -29,6 +29,7 @@ mod quorums;
 mod regions;
 mod surviving_copies;
 mod tombstones;
+mod undone_txns;
 
 use std::ops::Range;
 use std::time::Duration;

@@ -431,10 +431,18 @@ fn interrupt_repair(cluster: &Cluster, value: &str) {
     cluster.partition(&[3], &[1, 2]);
 }
 
+fn entries_received(node: &mut Client) -> usize {
+    node.info("everything", "exchange_entries_received").expect("INFO").parse().unwrap()
+}
+
 fn await_entries(node: &mut Client) {
-    until("the node has some entries", WITHIN, || {
-        let count = node.info("everything", "exchange_entries_received").expect("INFO");
-        if count.parse::<usize>().unwrap() > 4 { Ok(()) } else { Err(count) }
+    await_more_entries(node, 0);
+}
+
+fn await_more_entries(node: &mut Client, before: usize) {
+    until("the node has some entries", WITHIN, || match entries_received(node) - before {
+        count @ ..=4 => Err(count.to_string()),
+        _ => Ok(()),
     });
 }
 
@@ -630,9 +638,10 @@ fn interrupt_remote_repair(cluster: &Cluster, [source, behind]: [[usize; 3]; 2],
         run(cluster, source[0], "MSET a 1 b 1");
     }
     let mut watcher = cluster.client(behind[0]);
+    let before = entries_received(&mut watcher);
     source.into_iter().for_each(|node| cluster.throttle(node, SLOW_RATE / 2));
     cluster.heal();
-    await_entries(&mut watcher);
+    await_more_entries(&mut watcher, before);
     cluster.partition(&source, &behind);
     source.into_iter().for_each(|node| cluster.throttle(node, 0));
     settle();

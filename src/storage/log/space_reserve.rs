@@ -12,6 +12,9 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
+use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
+use kvorum_base::time::UnixMs;
+
 use super::Log;
 use super::compaction_policy::LIMITED_SEGMENT_SIZE_MIN;
 use super::disk::DiskSpace;
@@ -39,6 +42,10 @@ const DELETES_DIVISOR: u32 = 4;
 const COPIES_DIVISOR: u32 = 8;
 const FLUSHES_DIVISOR: u32 = 32;
 
+/// The largest transaction, and what other writes may take until the disk is measured again.
+const TIGHT_FREE_MAX: u64 = PEER_FRAME_SIZE_MAX as u64 + (256 << 20);
+const TIGHT_AGE_MS_MAX: u64 = 10;
+
 fn reserve(space: DiskSpace, log_bytes: u64) -> u64 {
     let reserve = (log_bytes / LOG_DIVISOR).clamp(RESERVE_MIN, RESERVE_MAX);
     let reserve = reserve.max(2 * log_bytes / RECLAIMED_DIVISOR);
@@ -61,6 +68,9 @@ pub(super) struct SpaceState {
     /// 0 if it is not known.
     disk_size: AtomicU64,
     free: AtomicU64,
+    /// Whether the largest transaction might not fit, and when that was measured.
+    is_tight: AtomicBool,
+    tight_at_ms: AtomicU64,
     watcher: OnceLock<Arc<Notify>>,
 }
 
@@ -109,6 +119,21 @@ impl Log {
 
     fn free_space(&self) -> u64 {
         self.disk().space(self.dir()).map_or(u64::MAX, |space| space.free)
+    }
+
+    /// Whether the disk might not take the largest transaction.
+    #[inline]
+    pub fn is_tight(&self, now: UnixMs) -> bool {
+        if now.0.abs_diff(self.space().tight_at_ms.load(Relaxed)) >= TIGHT_AGE_MS_MAX {
+            self.measure_tightness(now);
+        }
+        self.space().is_tight.load(Relaxed)
+    }
+
+    #[cold]
+    fn measure_tightness(&self, now: UnixMs) {
+        self.space().is_tight.store(self.free_space() < TIGHT_FREE_MAX, Relaxed);
+        self.space().tight_at_ms.store(now.0, Relaxed);
     }
 
     /// Whether compaction may copy `size` more bytes in a lane. A group needs the rest to serve reads,

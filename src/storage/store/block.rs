@@ -606,6 +606,17 @@ impl Block {
         })
     }
 
+    /// A copy. That of a large entry shares its chunks.
+    pub(super) fn duplicate(&self) -> Block {
+        let (hash, header) = (self.hash_of_tag(), self.header());
+        let bytes = self.bytes(header);
+        let Some(entry) = self.large_entry(header) else {
+            return Block::allocate(hash, header, |out| out.copy_from_slice(bytes));
+        };
+        let base = header.read_position(bytes);
+        Block::large(hash, self.key(), Box::new(entry.clone()), base, self.has_no_deltas())
+    }
+
     fn allocate(hash: u64, header: BlockLayout, write: impl FnOnce(&mut [u8])) -> Block {
         let layout = layout_of(header.end);
         // SAFETY: the layout's size is never zero.
@@ -616,7 +627,8 @@ impl Block {
         // SAFETY: at least `header.end` bytes were just allocated and zeroed, and are not shared.
         write(unsafe { std::slice::from_raw_parts_mut(start.as_ptr(), header.end) });
         let [a, b, c, d, e, f, ..] = address.to_le_bytes();
-        Block(AtomicU8::new(a | header.slot), [b, c, d, e, f, tag_of(hash)])
+        // The layout of another block has the low bits of its address too.
+        Block(AtomicU8::new(a | (header.slot & SLOT_FLAGS)), [b, c, d, e, f, tag_of(hash)])
     }
 
     /// Moves the block, and the box of a large one, if that is advised.

@@ -44,6 +44,7 @@
 mod access_table;
 pub(super) mod accounting;
 pub(super) mod block;
+mod change_observer;
 pub mod cold_read;
 mod compressed_pages;
 mod concurrent_rewrite;
@@ -85,6 +86,7 @@ pub mod spill_backlog;
 pub(crate) mod state_parts;
 pub(super) mod table;
 pub mod txn;
+mod undo_log;
 mod unreported_reads;
 mod vnode_log;
 pub mod vnode_read;
@@ -126,6 +128,7 @@ use super::log::position::LogPosition;
 
 use accounting::BlockStats;
 use block::{Block, Generation};
+use change_observer::ChangeObserver;
 use compressed_pages::{CompressedPages, LongValues};
 use concurrent_rewrite::ConcurrentRewrite;
 use eviction::EvictionState;
@@ -138,7 +141,6 @@ use lazy_free::LazyFreeQueue;
 use overflow::due_keys::DueKeys;
 use overflow::{OverflowSize, OverflowTotals};
 use page_file::PageFile;
-use point_in_time::VnodeScans;
 use spill::SpillState;
 use state_parts::PartStates;
 use table::{
@@ -264,8 +266,7 @@ pub(super) struct VnodeState {
     forgotten_up_to: Option<Hlc>,
     /// Changes to a key whose State frame is being built off-lock.
     concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
-    /// The backups that have yet to read it.
-    scans: VnodeScans,
+    observer: ChangeObserver,
     /// The missing keys that clients watch.
     absence_tickets: Option<Box<AbsenceTickets>>,
     /// The hashes of the keys whose strings were patched, and are not compressed yet.
@@ -428,23 +429,28 @@ impl VnodeState {
         self.stored = self.stored + new - old;
     }
 
-    /// Resets all per-key state, and records that the frames before `cleared_at` are dead.
-    pub(super) fn clear(&mut self, cleared_at: LogPosition) {
+    /// Resets all per-key state, and records that the frames before `cleared_at` are dead. Returns the
+    /// old state.
+    fn clear(&mut self, cleared_at: LogPosition) -> VnodeState {
+        let gc = self.gc.without_keys();
+        self.replace_keys(VnodeState { gc, cleared_at, ..VnodeState::default() })
+    }
+
+    /// Replaces the per-key state by that of `new`, and returns the old one.
+    fn replace_keys(&mut self, new: VnodeState) -> VnodeState {
         let VnodeState { hlc, is_only_replica, table_bytes, forgotten_up_to, generation, .. } =
             *self;
-        let gc = self.gc.without_keys();
-        *self = VnodeState {
+        let new = VnodeState {
             generation,
             hlc,
             is_only_replica,
             table_bytes,
             forgotten_up_to,
-            gc,
             absence_tickets: self.absence_tickets.take(),
-            scans: std::mem::take(&mut self.scans),
-            cleared_at,
-            ..VnodeState::default()
+            observer: std::mem::take(&mut self.observer),
+            ..new
         };
+        std::mem::replace(self, new)
     }
 
     /// Records that a block's footprint has changed from `old` to `new`.
@@ -653,7 +659,9 @@ impl Store {
 
     /// Per vnode, the position of the last clear of all keys. Earlier frames are dead.
     pub(super) fn clear_positions(&self) -> Vec<LogPosition> {
-        self.vnodes.iter().map(|state| self.lock(state).cleared_at).collect()
+        // A long transaction lets others read the state, but its flush may never be committed.
+        let committed = |at| if txn::is_staged(at) { LogPosition::default() } else { at };
+        self.vnodes.iter().map(|state| committed(self.lock(state).cleared_at)).collect()
     }
 
     /// Sets the generation of a vnode's new frames.

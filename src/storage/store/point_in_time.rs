@@ -26,15 +26,12 @@ use crate::log::{Log, PinnedFrame};
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
-use kvorum_base::unlikely;
 use kvorum_runtime::lock::Mutex;
 use kvorum_value::entry::Entry;
 use kvorum_value::record::{self, Record};
 
 use super::block::{Block, TAGS, tag_of};
 use super::cold_read::ColdRecord;
-use super::overflow::recall::recall;
-use super::table::TableMut;
 use super::vnode_read::{record_of, state_digest};
 use super::{Store, VnodeState};
 
@@ -166,18 +163,16 @@ impl VnodeScan {
     }
 }
 
-/// The readers that have yet to finish a vnode. Every change of its table reports here.
+/// The readers that have yet to finish a vnode. They [subscribe](super::change_observer) to its changes.
 #[derive(Debug, Default)]
 pub(super) struct VnodeScans(Vec<VnodeScan>);
 
 impl VnodeScans {
-    #[inline(always)]
-    pub(super) fn is_any(&self) -> bool {
-        unlikely!(!self.0.is_empty())
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
-    #[cold]
-    fn before_change(&mut self, hash: u64, block: &Block) {
+    pub(super) fn before_change(&mut self, hash: u64, block: &Block) {
         for scan in self.0.iter_mut().filter(|scan| scan.is_ahead(hash)) {
             if !scan.is_changed(hash, block.key()) {
                 scan.copy(block);
@@ -186,13 +181,11 @@ impl VnodeScans {
         }
     }
 
-    #[cold]
     pub(super) fn on_inserted(&mut self, hash: u64, key: &[u8]) {
         let ahead = self.0.iter_mut().filter(|scan| scan.is_ahead(hash));
         ahead.for_each(|scan| scan.mark_changed(hash, key));
     }
 
-    #[cold]
     pub(super) fn on_removed(&mut self, hash: u64, block: &Block) {
         for scan in self.0.iter_mut().filter(|scan| scan.is_ahead(hash)) {
             match scan.changed.find_entry(hash, |(_, held)| **held == *block.key()) {
@@ -200,27 +193,6 @@ impl VnodeScans {
                 Err(_) => scan.copy(block),
             }
         }
-    }
-}
-
-impl TableMut<'_> {
-    /// The block of `key`, in order to change its value.
-    #[inline(always)]
-    pub(super) fn find_mut(
-        &mut self,
-        hash: u64,
-        key: &[u8],
-        vnode: &mut VnodeState,
-        store: &Store,
-    ) -> Option<&mut Block> {
-        if vnode.has_keys_on_disk() {
-            recall(self, (vnode, store), hash, key);
-        }
-        let block = self.find_to_move(hash, key)?;
-        if vnode.scans.is_any() {
-            vnode.scans.before_change(hash, block);
-        }
-        Some(block)
     }
 }
 
@@ -252,7 +224,8 @@ impl PointInTime {
             for &vnode in vnodes {
                 let state = txn.write_vnode(vnode).expect("it is locked").vnode;
                 let (copies, changed) = (copies.clone(), HashTable::new());
-                state.scans.0.push(VnodeScan { vnode, copies, next_tag: 0, changed });
+                let scan = VnodeScan { vnode, copies, next_tag: 0, changed };
+                state.observer.update(|all| all.scans.0.push(scan));
                 keys += state.live as u64;
             }
             store.clamp_now(now)
@@ -337,21 +310,27 @@ impl PointInTime {
         Arc::ptr_eq(&scan.copies, &self.copies)
     }
 
+    fn own_scan<'s>(&self, state: &'s mut VnodeState) -> &'s mut VnodeScan {
+        let mut scans = state.observer.active().into_iter().flat_map(|all| &mut all.scans.0);
+        scans.find(|scan| self.is_own(scan)).expect("the vnode is left")
+    }
+
+    fn unsubscribe(&self, state: &mut VnodeState) -> Option<VnodeScan> {
+        state.observer.update(|all| all.scans.0.extract_if(.., |it| self.is_own(it)).next())
+    }
+
     fn scan_step(&mut self) -> io::Result<KeyBatch> {
         let (store, mut batch) = (&*self.store, KeyBatch::default());
         let Some(&vnode) = self.vnodes.last() else { return Ok(batch) };
-        let own =
-            |scans: &VnodeScans| scans.0.iter().position(|it| self.is_own(it)).expect("it is left");
         let tags = {
-            let state = store.state(vnode);
+            let mut state = store.state(vnode);
             let steps = (state.key_count / STEP_KEYS).max(state.stored / STEP_SIZE) + 1;
-            let first = state.scans.0[own(&state.scans)].next_tag;
+            let first = self.own_scan(&mut state).next_tag;
             first..first + TAGS.div_ceil(steps)
         };
         fetch_hashes(store, vnode, hashes_of_tags(tags.clone()))?;
         let (locked, mut state) = (store.table_to_read(vnode), store.state(vnode));
-        let at = own(&state.scans);
-        let scan = &mut state.scans.0[at];
+        let scan = self.own_scan(&mut state);
         let is_unchanged =
             |key: &[u8]| scan.changed.is_empty() || !scan.is_changed(store.seed.hash_key(key), key);
         locked.table().visit_blocks(
@@ -364,7 +343,7 @@ impl PointInTime {
         );
         scan.next_tag = tags.end;
         if tags.end >= TAGS {
-            let done = state.scans.0.swap_remove(at);
+            let done = self.unsubscribe(&mut state);
             drop((state, locked, done));
             self.vnodes.pop();
         }
@@ -375,7 +354,7 @@ impl PointInTime {
 impl Drop for PointInTime {
     fn drop(&mut self) {
         for &vnode in &self.vnodes {
-            self.store.state(vnode).scans.0.retain(|scan| !self.is_own(scan));
+            self.unsubscribe(&mut self.store.state(vnode));
         }
     }
 }

@@ -9,6 +9,8 @@
 //! Invariants: no partial transaction is visible, either to readers or after a crash. Transactions
 //! cannot deadlock: all wait for locks in vnode order, or else only the holder of the
 //! [turn](super::vnode_set) waits while it has any.
+//!
+//! One that may not fit on the disk keeps an [undo log](super::undo_log).
 
 use std::cell::{OnceCell, RefCell};
 use std::io;
@@ -38,6 +40,7 @@ use kvorum_value::record::{decode_key, is_fragment};
 use kvorum_value::view::{AccessInfo, ColdMisses, KeyReader, KeyView};
 
 use super::table::{TableMut, TableWriteGuard};
+use super::undo_log::UndoLog;
 use super::vnode_read::VnodeRead;
 use super::vnode_write::VnodeWrite;
 use super::{Store, VnodeLog, VnodeState};
@@ -53,6 +56,11 @@ const COPIED_SIZE_MAX: Threshold = Threshold { product: 4 << 20, tests: 1 << 10 
 
 /// The provisional position of the prewritten frame, which precedes the others.
 const PREWRITTEN_POSITION: LogPosition = LogPosition { segment: STAGED_SEGMENT, offset: u32::MAX };
+
+/// Whether a position is provisional.
+pub(super) const fn is_staged(position: LogPosition) -> bool {
+    position.segment == STAGED_SEGMENT
+}
 
 /// Frames that wait for their transaction to commit.
 #[derive(Debug, Default)]
@@ -155,6 +163,11 @@ impl<'a> LockedVnode<'a> {
     fn state(&mut self, store: &'a Store) -> &mut VnodeState {
         self.state.get_or_insert_with(|| store.state(self.vnode))
     }
+
+    #[cold]
+    fn replace_undo_log(&mut self, store: &'a Store, new: Option<UndoLog>) -> Option<UndoLog> {
+        self.state(store).observer.update(|all| std::mem::replace(&mut all.undo, new))
+    }
 }
 
 /// So many locked vnodes are searched one by one.
@@ -186,6 +199,8 @@ pub struct TxnGuard<'a> {
     locked: Vec<LockedVnode<'a>>,
     /// Whether keys of unlocked vnodes may be requested, and are then locked on demand.
     sees_all: bool,
+    /// Whether its vnodes have undo logs.
+    can_undo: bool,
     /// The vnodes that were requested but are not locked.
     unlocked_reads: RefCell<Vec<VnodeId>>,
 }
@@ -265,6 +280,7 @@ impl<'a> TxnGuard<'a> {
             }),
             locked,
             sees_all: false,
+            can_undo: false,
             unlocked_reads: RefCell::default(),
         }
     }
@@ -351,6 +367,47 @@ impl<'a> TxnGuard<'a> {
         self.staged.iter_mut().for_each(|staged| staged.is_multi = true);
     }
 
+    /// Makes it possible to [undo](Self::undo) it. Nothing may have been changed yet. No command is
+    /// then refused for lack of disk space.
+    #[cold]
+    pub fn enable_undo(&mut self) {
+        self.begin_multi();
+        self.can_undo = true;
+        for locked in &mut self.locked {
+            locked.replace_undo_log(self.store, Some(UndoLog::default()));
+        }
+    }
+
+    /// Restores all keys, and drops the staged frames.
+    ///
+    /// # Panics
+    /// If that was not [enabled](Self::enable_undo).
+    #[cold]
+    pub fn undo(&mut self) {
+        assert!(std::mem::take(&mut self.can_undo), "the old blocks were not kept");
+        for nth in 0..self.locked.len() {
+            let log = self.locked[nth].replace_undo_log(self.store, None).expect("each has one");
+            log.undo(&mut self.write_vnode(self.locked[nth].vnode).expect("it is locked"));
+        }
+        self.staged.iter_mut().for_each(|staged| *staged = StagedFrames::default());
+    }
+
+    #[cold]
+    fn discard_undo_logs(&mut self) {
+        for locked in &mut self.locked {
+            locked
+                .replace_undo_log(self.store, None)
+                .into_iter()
+                .for_each(|it| it.discard(self.store));
+        }
+    }
+
+    /// Whether the disk can take the staged frames. A prewritten one is there already.
+    pub fn has_space_for_frames(&self) -> bool {
+        let size = self.staged.as_ref().map_or(0, |staged| staged.frames.borrow().len());
+        self.vnodes().next().is_none_or(|vnode| self.store.has_space_for(vnode, size))
+    }
+
     /// Allows reading keys of any vnode. The caller then locks the [missing
     /// vnodes](Self::unlocked_reads) and retries.
     pub fn allow_any_key(&mut self) {
@@ -370,7 +427,11 @@ impl<'a> TxnGuard<'a> {
     /// Locks one more vnode, out of order. Only the holder of the [turn](super::vnode_set) may, since
     /// two could deadlock.
     pub fn lock_additional(&mut self, vnode: VnodeId) {
-        self.locked.push(LockedVnode::lock(self.store, vnode, self.now));
+        let mut locked = LockedVnode::lock(self.store, vnode, self.now);
+        if self.can_undo {
+            locked.replace_undo_log(self.store, Some(UndoLog::default()));
+        }
+        self.locked.push(locked);
     }
 
     /// Releases the vnodes' metadata locks until the next change, so that others can read key
@@ -472,7 +533,7 @@ impl<'a> TxnGuard<'a> {
     ) {
         let locked = find_locked(&mut self.locked, vnode).expect("a changed vnode is locked");
         let state = locked.state(self.store);
-        if unlikely!(state.cleared_at.segment == STAGED_SEGMENT) {
+        if unlikely!(is_staged(state.cleared_at)) {
             state.cleared_at = positions.resolve(state.cleared_at.offset);
         }
         relocate_staged(self.store, &mut locked.table.table_mut(), (from, key), positions);
@@ -667,6 +728,9 @@ impl Drop for TxnGuard<'_> {
     /// Commits on every exit path, so that the log always has what memory holds.
     fn drop(&mut self) {
         self.commit(&[]);
+        if unlikely!(self.can_undo) {
+            self.discard_undo_logs();
+        }
         #[cfg(any(test, feature = "simulation"))]
         for nth in 0..self.locked.len() {
             let mut keys = self.write_vnode(self.locked[nth].vnode).expect("it is locked");

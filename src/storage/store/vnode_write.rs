@@ -51,6 +51,7 @@ use super::dependent_write::may_be_dependent;
 use super::disk_space::relogged_size;
 use super::footprint::Footprint;
 use super::table::TableMut;
+use super::undo_log::ClearedKeys;
 use super::vnode_read::{VnodeRead, state_digest};
 use super::{Store, VnodeLog, VnodeState};
 
@@ -740,8 +741,8 @@ impl VnodeWrite<'_> {
             recall(&mut self.table, (self.vnode, self.store), hash, key);
         }
         let block = self.table.remove(hash, key)?;
-        if self.vnode.scans.is_any() {
-            self.vnode.scans.on_removed(hash, &block);
+        if let Some(subscribers) = self.vnode.observer.active() {
+            subscribers.on_removed(hash, &block);
         }
         self.vnode.key_count -= 1;
         self.vnode.cancel_capture(hash);
@@ -803,16 +804,21 @@ impl VnodeWrite<'_> {
     /// Removes all keys from memory, for the frame at `position`. This takes constant time, unless a
     /// backup has yet to read them.
     pub(crate) fn clear(&mut self, position: LogPosition) {
-        if self.vnode.scans.is_any() {
-            let (seed, scans) = (self.seed(), &mut self.vnode.scans);
+        let (store, seed) = (self.store, self.seed());
+        let scans = self.vnode.observer.active().map(|all| &mut all.scans);
+        if let Some(scans) = scans.filter(|scans| !scans.is_empty()) {
             self.table.visit_blocks(|_| true, |it| scans.on_removed(seed.hash_key(it.key()), it));
         }
-        self.resize_blocks(self.vnode.blocks, Footprint::default());
-        self.store.overflow.replace(self.vnode.overflow, OverflowSize::default());
-        *self.table.overflow_mut() = None;
-        self.store.free_lazily(self.table.take());
+        let (overflow, state) = (self.table.overflow_mut().take(), self.vnode.clear(position));
+        store.resize_blocks(state.blocks, Footprint::default());
+        store.overflow.replace(state.overflow, OverflowSize::default());
+        let keys = ClearedKeys { shards: self.table.take(), overflow, state };
         self.account_table();
-        self.vnode.clear(position);
+        let unneeded = match self.vnode.observer.active().and_then(|all| all.undo.as_mut()) {
+            Some(undo) => undo.record_cleared(keys),
+            None => Some(keys),
+        };
+        unneeded.into_iter().for_each(|keys| store.free_lazily(keys.shards));
     }
 }
 
@@ -887,8 +893,8 @@ impl VnodeWrite<'_> {
     /// Inserts a block whose key is not in the table.
     pub(super) fn insert(&mut self, hash: u64, block: Block) {
         self.vnode.key_count += 1;
-        if self.vnode.scans.is_any() {
-            self.vnode.scans.on_inserted(hash, block.key());
+        if let Some(subscribers) = self.vnode.observer.active() {
+            subscribers.on_inserted(hash, block.key());
         }
         if self.table.insert(self.store.seed(), hash, block) {
             self.account_table();

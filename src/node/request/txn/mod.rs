@@ -6,11 +6,12 @@
 //!  lock all vnodes ─► watched keys unchanged? ─► run the commands in order ─► one record
 //! ```
 //!
-//! A cold key that was not declared is read from disk under the locks, because earlier commands are
-//! never rolled back.
+//! A cold key that was not declared is read from disk under the locks, because earlier commands have
+//! run. Only a transaction that does not fit is [undone](undo).
 
 pub(super) mod all_keys;
 pub mod busy_script;
+mod cold_edits;
 mod declared_keys;
 pub(super) mod function;
 pub mod function_library;
@@ -21,19 +22,19 @@ pub(super) mod request_kind;
 pub mod script;
 mod size_estimate;
 pub(super) mod space_check;
+mod undo;
 mod watch;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cold_edits::{changed_cold_size_max, check_cold_edits};
 use declared_keys::declares_all_keys;
 use request_kind::loads_on_demand;
 use script::ScriptArgs;
-use size_estimate::{
-    EstimatedCommand, changed_cold_size_max, check_multi_size, has_space_for_script,
-    stores_by_pattern,
-};
+use size_estimate::EstimatedCommand;
 use smallvec::SmallVec;
+use undo::UndoPoint;
 use watch::{watch_digest, write_watch_digests};
 
 use crate::common::batch::{Batch, TakeReplyTo};
@@ -135,8 +136,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     relief: Option<Box<RuntimeRelief>>,
     /// Whether a script has called the running command.
     is_in_script: bool,
-    /// Whether the disk can take its script, once that has been estimated.
-    has_space_for_script: Option<bool>,
+    /// Set if it may not fit.
+    undo_point: Option<Box<UndoPoint>>,
     /// While the WAL has a fault, what its reads depend on, unless they may concern any key.
     read_commit: Option<Box<CommitPoint>>,
 }
@@ -459,14 +460,20 @@ impl LocalTxn<'_> {
                 may_be_long: false,
                 relief: None,
                 is_in_script: false,
-                has_space_for_script: None,
+                undo_point: None,
                 read_commit: has_fault.then(|| batch.commit.clone().into()),
             };
             let mark = out.bytes.len();
+            if is_script {
+                running.prepare_undo(false, 0);
+            }
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
                 TxnBody::Script { source, parts } => running.eval_source(what, source, parts, out),
                 TxnBody::Request => running.run_request(request, out),
+            }
+            if let Some(point) = running.undo_point.take() {
+                running.undo_unless_it_fits(*point, mark, out);
             }
             if unlikely!(running.txn.vnodes().count() > vnodes.len()) {
                 undeclared.extend(running.txn.vnodes().skip(vnodes.len()));
@@ -575,22 +582,23 @@ impl TxnExecutor<'_, '_> {
         commands.iter().for_each(|command| self.run_step(command, false, out));
     }
 
-    /// Returns `false` after an error reply, if disk or memory cannot take these commands.
+    /// Returns `false` after an error reply, if memory cannot take these commands.
     fn begin_multi<'a>(
         &mut self,
         commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
         out: &mut Reply,
     ) -> bool {
-        // The arguments of SORT do not name the values that it stores.
-        let mut gathered_size = 0;
-        for (spec, args) in commands.clone().filter(|&command| stores_by_pattern(command)) {
-            self.run_handler(spec, args, &mut Reply::default(), Some(&mut gathered_size));
-        }
         let engine = &self.executor.engine;
-        if let Err(why) = check_multi_size(engine, self.txn, commands, gathered_size, self.now) {
+        if self.txn.has_cold()
+            && let Err(why) = check_cold_edits(engine, self.txn, &mut commands.clone())
+        {
             out.error(why);
             return false;
         }
+        // Admission has checked the request's own size against `maxdisk`.
+        let rewrites = |_: &u64| commands.clone().any(|(spec, _)| spec.rewrites_values());
+        let maxdisk = Some(engine.data_limits().disk).filter(|&it| it > 0).filter(rewrites);
+        self.prepare_undo(true, maxdisk.unwrap_or(0));
         self.txn.begin_multi();
         true
     }
@@ -766,15 +774,6 @@ impl TxnExecutor<'_, '_> {
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return out.error(TOO_LARGE_ERROR);
         }
-        if self.is_in_script
-            && spec.rewrites_values()
-            && !self.has_written()
-            && !*self.has_space_for_script.get_or_insert_with(|| {
-                has_space_for_script(self.txn, (spec, args), self.keys, size_max, self.now)
-            })
-        {
-            return out.error(ApplyError::NoSpace.to_string());
-        }
         self.read_commit
             .take_if(|commit| !self.executor.engine.extend_commit_to_keys(command, commit));
         let _touch = spec.touch_override().map(TouchGuard::set);
@@ -805,7 +804,7 @@ impl TxnExecutor<'_, '_> {
             self.executor.role.require_together();
         }
         match spec.run {
-            ExecKind::Slot(_) => self.run_handler(spec, args, out, None),
+            ExecKind::Slot(_) => self.run_handler(spec, args, out),
             ExecKind::PerKey { stride, merge, .. } => {
                 let (mut parts, mut ends) =
                     (Reply::new(out.protocol), SmallVec::<[usize; 8]>::new());
@@ -814,7 +813,7 @@ impl TxnExecutor<'_, '_> {
                 for keyed in args[1..].chunks_exact(stride) {
                     let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
                     part_args.extend_from_slice(keyed);
-                    self.run_handler(spec, &part_args, &mut parts, None);
+                    self.run_handler(spec, &part_args, &mut parts);
                     if parts.is_too_large() {
                         // The caller discards it, so it is neither finished nor copied.
                         return *out = parts;
@@ -857,14 +856,8 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// Runs a command's handler. Unlike outside a transaction, what it lacks is locked or loaded
-    /// here, because the locks cannot be released. A `dry_run` only adds up what it would log.
-    fn run_handler(
-        &mut self,
-        spec: &Spec,
-        args: &[&[u8]],
-        out: &mut Reply,
-        dry_run: Option<&mut usize>,
-    ) {
+    /// here, because the locks cannot be released.
+    fn run_handler(&mut self, spec: &Spec, args: &[&[u8]], out: &mut Reply) {
         if self.write.reject_without_home(spec, out) {
             return;
         }
@@ -898,11 +891,7 @@ impl TxnExecutor<'_, '_> {
                 }
             }
             if cold.is_empty() {
-                let size = written_size(spec, &call.mutations);
-                if let Some(total) = dry_run {
-                    return *total += size;
-                }
-                if !self.txn.has_space_for(size) {
+                if !self.txn.has_space_for(written_size(spec, &call.mutations)) {
                     return replace_reply(out, mark, ApplyError::NoSpace);
                 }
                 match records_misses {

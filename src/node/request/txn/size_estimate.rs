@@ -1,22 +1,17 @@
-//! Estimates whether there is room for a transaction, which cannot be rolled back once it has begun.
-//! Admission sees only the request's size, but RENAME, EXPIRE and related commands log stored values
-//! again.
+//! Estimates what a shard will log for a transaction across shards, which it can neither refuse nor
+//! [undo](super::undo) after the decision. RENAME, EXPIRE and related commands log stored values again.
 //!
 //! The sizes of those values give a cheap upper bound. Only if that does not fit, a dry run of the
 //! handlers shows what they would write.
 
 use std::collections::BTreeMap;
 
-use crate::common::LocatedKey;
-use crate::engine::{Engine, WriteError};
 use crate::request::invoke::Invocation;
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::time::UnixMs;
-use kvorum_command::key::sort::has_key_patterns;
 use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::spec::flags::{Access, AclCategory, Flag};
 use kvorum_command::spec::{ExecKind, Spec};
-use kvorum_coordinator::data_limits::disk_claim;
 use kvorum_resp::reply::Reply;
 use kvorum_storage::store::disk_space::{LoggedSize, UNCHECKED_SIZE_MAX};
 use kvorum_storage::store::txn::TxnGuard;
@@ -31,78 +26,6 @@ const TRACKED_SIZE_MIN: usize = 1 << 10;
 /// A command's spec and arguments.
 pub(super) type EstimatedCommand<'a> = (&'static Spec, &'a [&'a [u8]]);
 
-const COLD_VALUES_ERROR: &str =
-    "OOM the transaction would hold too many values in memory that are on disk: split it.";
-
-/// The bytes of cold values that one transaction may change. They stay in memory until it ends.
-pub(super) fn changed_cold_size_max(engine: &Engine) -> usize {
-    engine.script_memory_limit(usize::MAX).max(SIZE_MAX)
-}
-
-/// Checks the commands of a MULTI against `maxmemory`, `maxdisk` and the free space. Those that
-/// [store by pattern](stores_by_pattern) log `gathered_size` bytes.
-///
-/// # Errors
-/// They do not fit; the text of the error reply.
-pub(super) fn check_multi_size<'a>(
-    engine: &Engine,
-    txn: &mut TxnGuard<'_>,
-    commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
-    gathered_size: usize,
-    now: UnixMs,
-) -> Result<(), String> {
-    if txn.has_cold() {
-        let sizes = edited_cold_sizes(txn, &mut commands.clone());
-        let size: usize = sizes.iter().sum();
-        // One value may be as large as outside a transaction.
-        if size - sizes.iter().max().unwrap_or(&0) > changed_cold_size_max(engine) {
-            return Err(format!("{EXEC_ABORT_PREFIX}{COLD_VALUES_ERROR}"));
-        }
-        if !txn.has_space_for(size) {
-            return Err(no_space_error());
-        }
-    }
-    if !commands.clone().any(|(spec, _)| spec.rewrites_values()) {
-        return Ok(());
-    }
-    let maxdisk = engine.data_limits().disk;
-    let mut check = |dry_run_at| {
-        let named = &mut commands.clone().filter(|&command| !stores_by_pattern(command));
-        let size = SizeEstimate::new(txn).total(named, dry_run_at) + gathered_size;
-        // Any request may pass that limit, but not by more than the limit itself.
-        if maxdisk > 0 && disk_claim(size as u64, 0) > maxdisk {
-            return Err(format!("{EXEC_ABORT_PREFIX}{}", WriteError::DiskLimit));
-        }
-        txn.has_space_for(size).then_some(()).ok_or_else(no_space_error)
-    };
-    check(None).or_else(|_| check(Some(now)))
-}
-
-/// Whether a command is a SORT with STORE and a pattern.
-pub(super) fn stores_by_pattern((spec, args): EstimatedCommand<'_>) -> bool {
-    spec.builds_value()
-        && has_key_patterns(spec, args)
-        && spec.key_positions(args).into_iter().flatten().count() > 1
-}
-
-/// The cold values that these commands edit. Each stays in memory until it is logged again.
-fn edited_cold_sizes(
-    txn: &TxnGuard<'_>,
-    commands: &mut dyn Iterator<Item = EstimatedCommand<'_>>,
-) -> Vec<usize> {
-    let mut sizes = BTreeMap::new();
-    // SET may return the old value, but does not keep it.
-    for (spec, args) in
-        commands.filter(|(spec, _)| spec.flags.has(Flag::Write) && spec.name != "set")
-    {
-        for edited in spec.key_specs.iter().filter(|it| it.accesses.has(Access::Rw)) {
-            let keys = edited.positions(args).into_iter().flatten().map(|at| args[at]);
-            sizes.extend(keys.filter_map(|key| Some((key, txn.read(key)?.cold_size(key)?))));
-        }
-    }
-    sizes.into_values().collect()
-}
-
 /// About how many bytes the commands of a MULTI log.
 pub(super) fn size_of_multi<'a>(
     txn: &TxnGuard<'_>,
@@ -111,26 +34,6 @@ pub(super) fn size_of_multi<'a>(
 ) -> usize {
     let total = |dry_run_at| SizeEstimate::new(txn).total(&mut commands.clone(), dry_run_at);
     Some(total(None)).filter(|&it| it <= UNCHECKED_SIZE_MAX).unwrap_or_else(|| total(Some(now)))
-}
-
-/// Whether the disk has space for a script that logs at most `size_max` bytes. Only its `first`
-/// write is known, so it is expected to do the same to each of its declared keys.
-#[inline(never)] // Common requests skip it.
-pub(super) fn has_space_for_script(
-    txn: &mut TxnGuard<'_>,
-    first: EstimatedCommand<'_>,
-    keys: &[LocatedKey<'_>],
-    size_max: usize,
-    now: UnixMs,
-) -> bool {
-    let size = |txn: &TxnGuard<'_>, each_max: usize| {
-        let of = |key| SizeEstimate::new(txn).rewritten_size(first.0, key).min(each_max);
-        keys.iter().map(|one| of(one.key)).sum::<usize>().min(size_max)
-    };
-    txn.has_space_for(size(txn, usize::MAX))
-        || SizeEstimate::new(txn)
-            .dry_run(first, now)
-            .is_some_and(|each| txn.has_space_for(size(txn, each)))
 }
 
 /// The error for a transaction that does not fit.

@@ -137,7 +137,7 @@ impl Twins {
 }
 
 /// A write that a command could make to a key that is mostly of the type `usual`.
-fn random_mutation(
+pub(super) fn random_mutation(
     keys: &VnodeWrite<'_>,
     key: &[u8],
     (usual, size): (ValueKind, usize),

@@ -6,3 +6,4 @@ pub(super) mod flush_marker;
 pub(crate) mod in_place;
 pub(super) mod off_lock_write;
 pub(super) mod store;
+mod undo_log;

@@ -1,0 +1,64 @@
+//! Undoes a transaction or script whose frames do not fit on the disk, or within `maxdisk`.
+//!
+//! Its size is measured after it has run, and before anything is logged, replicated or published. The
+//! store keeps the old blocks only if the largest transaction might not fit.
+
+use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
+use kvorum_base::unlikely;
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
+use kvorum_coordinator::data_limits::disk_claim;
+use kvorum_resp::reply::Reply;
+use kvorum_value::apply::ApplyError;
+
+use super::TxnExecutor;
+use crate::common::keyspace_events::EventMark;
+use crate::engine::WriteError;
+
+/// The start of a transaction that can be undone.
+pub(super) struct UndoPoint {
+    is_multi: bool,
+    /// 0 if it does not apply.
+    maxdisk: u64,
+    events: EventMark,
+}
+
+/// Any request may pass `maxdisk`, but not by more than the limit itself.
+fn exceeds_maxdisk(size: usize, maxdisk: u64) -> bool {
+    maxdisk > 0 && disk_claim(size as u64, 0) > maxdisk
+}
+
+impl TxnExecutor<'_, '_> {
+    /// Makes the transaction undoable if it may not fit. Call before its first command.
+    #[inline]
+    pub(super) fn prepare_undo(&mut self, is_multi: bool, maxdisk: u64) {
+        let is_tight = self.executor.engine.log.as_ref().is_some_and(|log| log.is_tight(self.now));
+        if unlikely!(is_tight || exceeds_maxdisk(PEER_FRAME_SIZE_MAX, maxdisk)) {
+            self.txn.enable_undo();
+            let events = self.write.events.mark();
+            self.undo_point = Some(Box::new(UndoPoint { is_multi, maxdisk, events }));
+        }
+    }
+
+    /// If it is undone, an error replaces its reply, which begins at `mark`.
+    #[cold]
+    pub(super) fn undo_unless_it_fits(&mut self, point: UndoPoint, mark: usize, out: &mut Reply) {
+        let why = if exceeds_maxdisk(self.txn.size(), point.maxdisk) {
+            WriteError::DiskLimit.to_string()
+        } else if !self.txn.has_space_for_frames() {
+            ApplyError::NoSpace.to_string()
+        } else {
+            return self.write.events.keep(point.events);
+        };
+        self.txn.undo();
+        self.write.records.clear();
+        self.write.records.changed_keys.clear();
+        self.write.events.undo(point.events);
+        self.publishes.clear();
+        self.is_cleared = false;
+        out.bytes.truncate(mark);
+        out.error(match point.is_multi {
+            true => format!("{EXEC_ABORT_PREFIX}{why}"),
+            false => format!("{why}: the script was undone, nothing was done"),
+        });
+    }
+}
