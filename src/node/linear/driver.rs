@@ -89,8 +89,8 @@ pub(super) enum GroupEvent {
     /// The result of reading entries for a follower in this term.
     Stored(NodeId, Term, Option<(StoredEntries, PlacedSeal)>),
     CopyFetched(CopyOffer, std::io::Result<()>),
-    /// A segment of a follower's copy is damaged.
-    CopyDamaged,
+    /// The leader cannot read a part of its WAL that another node needs.
+    LogDamaged,
     /// Hand leadership to another voter; with `true`, for good. The answer is whether that began.
     Transfer(bool, oneshot::Sender<bool>),
     Recover(oneshot::Sender<Result<NodeId, String>>),
@@ -400,7 +400,7 @@ impl GroupDriver {
             }
             GroupEvent::Stored(to, term, None) => self.offer_copy(to, term, now),
             GroupEvent::CopyFetched(offer, result) => self.on_copy_fetched(offer, result, now),
-            GroupEvent::CopyDamaged => _ = self.replica.transfer_leadership(now.0),
+            GroupEvent::LogDamaged => _ = self.replica.transfer_leadership(now.0),
             GroupEvent::Transfer(is_final, answer) => {
                 if is_final {
                     self.replica.stop_campaigning();
@@ -454,7 +454,7 @@ impl GroupDriver {
             }
             let is_intact = verify_segment(&store, &log, segment)?;
             if !is_intact {
-                handle.post(GroupEvent::CopyDamaged);
+                handle.post(GroupEvent::LogDamaged);
             }
             Ok(is_intact)
         }))

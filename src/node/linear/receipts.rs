@@ -2,6 +2,7 @@
 //! answer, and the leader reads that from its WAL.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,8 +18,10 @@ use kvorum_runtime::debug;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{spawn, spawn_blocking};
 use kvorum_runtime::time::{sleep, timeout};
+use kvorum_storage::log::Log;
+use kvorum_storage::log::position::DamagedFrame;
 
-use super::driver::{DriverHandle, TICK_MS};
+use super::driver::{DriverHandle, GroupEvent, TICK_MS};
 use super::link::{GroupChannel, GroupLinks, PartWriter, Urgency};
 use super::store::StoreLoader;
 use super::stored::read_receipts;
@@ -84,7 +87,8 @@ impl ReceiptChannel {
         self.handle.receipts.answering.lock().remove(&session);
     }
 
-    /// `None` unless this node leads the group.
+    /// `None` unless this node leads the group. If its WAL is damaged beyond its parity, it hands the
+    /// role on.
     async fn find_answer(&self, query: ReceiptQuery) -> Option<ReceiptAnswer> {
         let StoreLoader { node, group, .. } = &self.handle.loader;
         while !group.served.lock().close(query.session) || group.route() == GroupRoute::Wait {
@@ -94,10 +98,20 @@ impl ReceiptChannel {
         // Afterwards all that the session has written is committed, or never will be.
         let term = node.read_confirmed(leader.clone(), |_, batch| batch.held_term()).await??;
         let until = LogId { term, index: leader.local.scope.as_ref()?.gate.sealed_index() };
-        let log = leader.engine.log.clone()?;
-        let read = spawn_blocking(move || read_receipts(&log, &query, until)).await.ok()?;
-        read.inspect_err(|why| debug!(%why, "cannot read receipts; their origin will ask again"))
-            .ok()?
+        let (log, store) = (leader.engine.log.clone()?, leader.engine.store.clone());
+        let handle = self.handle.clone();
+        let on_error = move |log: &Log, why: &io::Error| {
+            debug!(%why, "cannot read receipts; their origin will ask again");
+            let Some(DamagedFrame(position)) = DamagedFrame::of(why) else { return };
+            store.damage.record_segment(0, position.segment);
+            store.damage.repair_from_parity(log);
+            if store.damage.has_segments() {
+                handle.post(GroupEvent::LogDamaged);
+            }
+        };
+        let read =
+            move || read_receipts(&log, &query, until).inspect_err(|why| on_error(&log, why));
+        spawn_blocking(read).await.ok()?.ok()?
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::platform::thread;
+use crate::platform::{Instant, thread};
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
@@ -278,6 +278,31 @@ fn leader_sends_no_damaged_copy() {
             });
             assert!(!data.cluster.log_text(wiped).contains("corrupt"));
             data.assert_repaired();
+        }
+    });
+}
+
+/// The next leader must read its log to tell whether the write has run.
+#[test]
+fn write_in_flight_at_a_failover_is_answered_although_the_next_leader_has_damage() {
+    simulate(|| {
+        for has_parity in [true, false] {
+            let cluster = &Level::Linear.start(3, "");
+            run(cluster, 1, "SET count 0");
+            settle();
+            let leader = Level::Linear.coordinator(cluster, 3);
+            let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
+            for node in others {
+                if !has_parity {
+                    cluster.remove_parity(node);
+                }
+                cluster.damage_first_frame(node, "linear");
+            }
+            let mut client = cluster.client(others[0]);
+            cluster.stall(&[leader], &others);
+            let began = Instant::now();
+            assert_eq!(client.run("INCR count").unwrap(), Value::Integer(1), "{has_parity}");
+            assert!(began.elapsed() < Duration::from_secs(6), "{has_parity}");
         }
     });
 }

@@ -17,6 +17,7 @@ use kvorum_cli as cli;
 use kvorum_net::simulated::{self as network, address_of};
 use kvorum_runtime::simulator::{self, Machine};
 use kvorum_storage::log::disk::{Disk, FileMode};
+use kvorum_storage::log::segment::SEGMENT_HEADER_SIZE;
 use kvorum_storage::log::tests::sim_disk::SimDisk;
 
 use super::cluster::{Cluster, Options, Ports};
@@ -287,6 +288,12 @@ impl Cluster {
         let near = fastrand::usize(..len.min(100));
         let places = [near, len - 1 - near, fastrand::usize(..len), fastrand::usize(..len)];
         self.damage(node, &path, places[fastrand::usize(..4)], damage);
+    }
+
+    /// Damages the first frame of the oldest segment below a directory of the data directory.
+    pub(crate) fn damage_first_frame(&self, node: usize, below: &str) {
+        let oldest = self.segments(node, below).into_iter().min().expect("a log");
+        self.damage(node, Path::new(&oldest), SEGMENT_HEADER_SIZE + 2, Damage::FlippedBit);
     }
 
     /// Removes the parity files, so that damage is more than they can repair.

@@ -807,9 +807,7 @@ impl Drop for Log {
 }
 
 fn corrupt_frame_error(position: LogPosition) -> io::Error {
-    let LogPosition { segment, offset } = position;
-    let text = format!("the frame at {offset} of segment {segment} is damaged");
-    io::Error::new(io::ErrorKind::InvalidData, text)
+    io::Error::new(io::ErrorKind::InvalidData, position::DamagedFrame(position))
 }
 
 /// Reads a frame with one read if it has at most `size` bytes, otherwise with two.

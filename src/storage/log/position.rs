@@ -18,3 +18,22 @@ pub const fn pack_position(segment: u32, offset: u32) -> u64 {
 pub(crate) const fn unpack_position(position: u64) -> LogPosition {
     LogPosition { segment: (position >> 32) as u32, offset: position as u32 }
 }
+
+/// The cause of a failed read: the frame at this position is damaged.
+#[derive(Clone, Copy, Debug)]
+pub struct DamagedFrame(pub LogPosition);
+
+impl DamagedFrame {
+    /// The frame that has caused `error`, if one has.
+    pub fn of(error: &std::io::Error) -> Option<DamagedFrame> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl std::fmt::Display for DamagedFrame {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the frame at {} of segment {} is damaged", self.0.offset, self.0.segment)
+    }
+}
+
+impl std::error::Error for DamagedFrame {}

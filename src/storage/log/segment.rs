@@ -31,7 +31,7 @@ use kvorum_base::time::Hlc;
 use kvorum_base::wire::{Cursor, WireWrite};
 
 /// Bytes before the first frame.
-pub(crate) const SEGMENT_HEADER_SIZE: usize = 40;
+pub const SEGMENT_HEADER_SIZE: usize = 40;
 
 /// The segment format version that this program writes. It also reads all earlier ones. The frame
 /// kinds are listed in `frame`.

@@ -330,9 +330,11 @@ impl Run {
     }
 
     fn rules(&self, round: Option<&Round>) -> Rules {
-        // Behind a bridge, a node has links to a majority, so its writes in flight await a leader.
-        let may_wait =
-            |it: &Round| it.faults.iter().any(|it| [Fault::Pause, Fault::Bridge].contains(it));
+        // Behind a bridge or between two flaps, a node has links to a majority, so its writes in flight
+        // await a leader.
+        let may_wait = |it: &Round| {
+            it.faults.iter().any(|it| [Fault::Pause, Fault::Bridge, Fault::Flap].contains(it))
+        };
         let reply_within = match self.load {
             _ if round.is_some_and(|it| may_wait(it) || it.has_stall()) => REPLY_TIMEOUT,
             Some(_) => REPLY_WITHIN.max(resume_within()),
