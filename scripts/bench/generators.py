@@ -83,13 +83,21 @@ def benchmark(
     return sample | {"p50, µs": p50 * 1e3, "p99, µs": p99 * 1e3} if latency else sample
 
 
+def storage_figures(
+    servers: Servers, options: Options, arguments: str, ticker: Ticker | None = None
+) -> dict[str, float]:
+    """What one run of benches/storage_load.rs prints. It checks every reply."""
+    program = options.programs["storage_load"]
+    words = run(servers, program, f"{arguments} --port {servers.port}", ticker).split()
+    return dict(zip(words[::2], map(float, words[1::2]), strict=True))
+
+
 def storage_load(
     servers: Servers, options: Options, arguments: str, ticker: Ticker | None = None
 ) -> Sample:
-    """One run of benches/storage_load.rs, which checks every reply."""
-    program, before = options.programs["storage_load"], servers.settle()
-    words = run(servers, program, f"{arguments} --port {servers.port}", ticker).split()
-    found = dict(zip(words[::2], map(float, words[1::2]), strict=True))
+    """The same with its CPU time, for which background work must end before and after."""
+    before = servers.settle()
+    found = storage_figures(servers, options, arguments, ticker)
     sample = {PER_CPU: found["requests"] / (servers.settle() - before), PER_SECOND: found["rps"]}
     return sample | {metric: found[name] for name, metric in QUANTILES.items()}
 

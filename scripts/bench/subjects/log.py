@@ -3,8 +3,8 @@
 import statistics
 import time
 
-from bench.client import read_info, try_call
-from bench.generators import KEYS, QUANTILES, Ticker, benchmark, storage_load
+from bench.client import call, read_info, try_call
+from bench.generators import KEYS, QUANTILES, Ticker, benchmark, storage_figures, storage_load
 from bench.measure import PER_CPU, PER_SECOND, Comparison, Phases, Rows, Sample, take_turns
 from bench.options import Options
 from bench.replay import beside_valkey
@@ -99,8 +99,9 @@ def scrub(options: Options) -> Rows:
         return read_info(servers.port, "scrub_in_progress", "persistence") == 1
 
     def measure(servers: Servers) -> Sample:
-        sample = overwrite(servers, options, data, RATE, options.duration(10, 3), None)
-        return {metric: sample[metric] for metric in QUANTILES.values()}
+        load = f"--clients 50 --pipeline 1 --rate {RATE} --seconds {options.duration(10, 3)}"
+        found = storage_figures(servers, options, f"write {data} {load}")
+        return {metric: found[name] for name, metric in QUANTILES.items()}
 
     def run_phases(servers: Servers) -> Phases:
         with servers:
@@ -108,14 +109,14 @@ def scrub(options: Options) -> Rows:
             servers.settle()
             for _ in range(options.rounds):
                 yield "no scrub", measure(servers)
-                try_call(servers.port, "KV.REPAIR SCRUB")
+                call(servers.port, "KV.REPAIR", "SCRUB")
                 sample = measure(servers)
                 if not is_scrubbing(servers):
                     raise RuntimeError("the scrub has ended before the measurement")
                 yield "scrubbing", sample
-                try_call(servers.port, "CONFIG SET scrub-rate 0")
+                call(servers.port, "CONFIG", "SET", "scrub-rate", "0")
                 while is_scrubbing(servers):
                     time.sleep(0.1)
-                try_call(servers.port, "CONFIG SET scrub-rate 16mb")
+                call(servers.port, "CONFIG", "SET", "scrub-rate", "16mb")
 
     yield from take_turns(lineup(options), run_phases, 1)
