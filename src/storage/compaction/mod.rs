@@ -60,7 +60,7 @@ use kvorum_runtime::time::Instant;
 
 use super::load::key_file::key_file_name;
 use super::log::compaction_policy::{
-    LaneBytes, RATE_MIN, lane_size_min, limits_within, segment_size,
+    LaneBytes, RATE_MAX, RATE_MIN, lane_size_min, limits_within, segment_size,
 };
 use super::log::disk::remove_if_exists;
 use super::log::parity::{self, parity_file_name};
@@ -327,6 +327,10 @@ pub struct Compactor {
     lanes: Vec<LaneCompaction>,
     job: Option<CompactionJob>,
     key_files: KeyFileWriter,
+    /// When the parity was last up to date.
+    parity_ended: Instant,
+    /// Whether the last job has run at the highest rate.
+    is_far_behind: bool,
     shrinker: OverflowShrinker,
     requested_at: Option<Instant>,
     /// Maximum segment size, in bytes.
@@ -354,6 +358,8 @@ impl Compactor {
             lanes,
             job: None,
             key_files,
+            parity_ended: Instant::now(),
+            is_far_behind: false,
             shrinker: OverflowShrinker::default(),
             requested_at: None,
             segment_size,
@@ -375,12 +381,13 @@ impl Compactor {
         // A rewrite learns from an empty overflow that keys may have passed its cursor.
         let is_rewriting = matches!(self.job, Some(CompactionJob::Rewrite(_)));
         let has_shrunk = !is_rewriting && self.shrinker.step(&self.store);
-        let parity_bytes = self.step_parity();
+        let parity_bytes = if self.is_parity_due() { self.step_parity() } else { 0 };
         if self.job.is_none() {
             // The first parts of an unfinished state look dead, so they must not be in a job.
             let store = self.store.clone();
             let _no_unfinished_state = store.lock_off_lock_states();
             self.job = self.choose_job();
+            self.is_far_behind &= self.job.is_some();
         }
         let is_freeing =
             |lane: &LaneCompaction| lane.reclaims_space && lane.waits == 0 && !lane.stuck;
@@ -403,6 +410,12 @@ impl Compactor {
         }
     }
 
+    /// Parity shares the thread. It waits while compaction falls behind, and a job's short steps do not
+    /// each pay for the few bytes that were written meanwhile.
+    fn is_parity_due(&self) -> bool {
+        !self.is_far_behind && (self.job.is_none() || self.parity_ended.elapsed() >= IDLE_PAUSE)
+    }
+
     /// Extends the parity files, if the log has such. Returns about the bytes read for the lanes that
     /// have more left.
     fn step_parity(&mut self) -> u64 {
@@ -412,7 +425,11 @@ impl Compactor {
         }
         let lanes = self.lanes.iter_mut().enumerate();
         let steps = lanes.map(|(number, lane)| lane.parity.step(&self.log, number));
-        steps.filter(|step| matches!(step, Ok(true))).count() as u64 * parity::STEP_SIZE
+        let unfinished = steps.filter(|step| matches!(step, Ok(true))).count() as u64;
+        if unfinished == 0 {
+            self.parity_ended = Instant::now();
+        }
+        unfinished * parity::STEP_SIZE
     }
 
     /// The current target rate, in bytes per second.
@@ -433,6 +450,7 @@ impl Compactor {
             }
             CompactionJob::Rewrite(_) => bytes.all,
         };
+        self.is_far_behind = bytes.rate() >= RATE_MAX;
         bytes.rate().max(least)
     }
 
@@ -843,7 +861,10 @@ pub fn compaction_loop(mut compactor: Compactor) {
     while !shared.is_stopped() {
         match compactor.step() {
             CompactionStep::Idle => shared.sleep_idle(compactor.log.has_entries()),
-            CompactionStep::Waiting => shared.sleep(DISK_RETRY_DELAY),
+            CompactionStep::Waiting => {
+                compactor.is_far_behind = false;
+                shared.sleep(DISK_RETRY_DELAY);
+            }
             // This step processed buffered frames, which were charged to the rate limit when read.
             CompactionStep::Progress { bytes: 0 } => {}
             CompactionStep::Progress { bytes } => {

@@ -53,7 +53,8 @@ const DEAD_PERCENT_MIN: u64 = 25;
 pub(crate) const RATE_MIN: u64 = 8 << 20;
 
 /// How many times [`RATE_MIN`] doubles up to the maximum rate of 2 GiB per second.
-const RATE_DOUBLINGS: f64 = 8.0;
+const RATE_DOUBLINGS: u32 = 8;
+pub(crate) const RATE_MAX: u64 = RATE_MIN << RATE_DOUBLINGS;
 
 /// Half-life of the smoothed live bytes.
 const HALF_LIFE_SECONDS: f64 = 6.0;
@@ -132,7 +133,7 @@ impl LaneBytes {
         let excess = self.excess() as f64;
         let tolerance =
             (self.dead_max() / 5).max(self.size_min / 4).max(LIMITED_SEGMENT_SIZE_MIN) as f64;
-        let doublings = (excess / tolerance).min(1.0) * RATE_DOUBLINGS;
+        let doublings = (excess / tolerance).min(1.0) * f64::from(RATE_DOUBLINGS);
         (RATE_MIN as f64 * doublings.exp2()) as u64
     }
 }
