@@ -238,7 +238,7 @@ fn transaction_that_overruns_the_disk_stays_whole_when_its_coordinator_crashes()
         run(cluster, 1, "SET other 1");
         settle();
         slow_down_links();
-        cluster.set_disk_full(1, true);
+        cluster.exhaust_quota(1);
         let reply = cluster.client(1).call(&["EVAL", script, "0", &random_text(50_000)]);
         assert!(reply.is_err(), "the connection closes: {reply:?}");
         until("a replica has a key", WITHIN, || {
@@ -364,11 +364,16 @@ fn transaction_that_overruns_the_disk_stays_whole_and_reads_continue() {
         run_each(cluster, 1, 0..FILLERS, "SET k:other# old");
         settle();
         (1..=nodes).for_each(|node| cluster.set_disk_full(node, true));
+        // Otherwise it would be undone, like the others.
+        if transaction == SCRIPT {
+            (1..=nodes).for_each(|node| cluster.exhaust_quota(node));
+        }
         let mut client = Client::connect(cluster.address(1)).unwrap();
         let commands = transaction.replace("SHORT", &random_text(50_000));
         let send = |words: &str| client.call(&Vec::from_iter(words.split(' ')));
         let reply = Vec::from_iter(commands.split(';').map(send)).pop().unwrap();
         assert!(matches!(reply, Err(_) | Ok(Value::Error(_))), "{case}: {reply:?}");
+        (1..=nodes).for_each(|node| cluster.set_disk_full(node, true));
         for nth in 0..FILLERS {
             assert_eq!(run(cluster, 1, &format!("GET k:other{nth}")), Value::bulk("old"), "{case}");
             run(cluster, 1, &format!("EXISTS k:long k:other{nth}"));

@@ -131,6 +131,11 @@ impl Cluster {
         self.hosts.testbed.set_disk_full(node, is_full);
     }
 
+    /// Fills a node's disk in a way that it cannot see before a write fails.
+    pub(crate) fn exhaust_quota(&self, node: usize) {
+        self.disk(node).exhaust_quota();
+    }
+
     /// Sets the free bytes of a node's disk; `None` for no limit.
     pub(crate) fn set_disk_space(&self, node: usize, free: Option<u64>) {
         self.hosts.testbed.set_disk_space(node, free);

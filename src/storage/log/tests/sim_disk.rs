@@ -110,6 +110,8 @@ struct DiskState {
     cut: Option<PowerCut>,
     /// Total bytes that may be allocated.
     space: Option<u64>,
+    /// Whether that is a quota, which the free space does not show.
+    is_quota: bool,
     write_fails: bool,
     page_write_fails: bool,
     read_fails: bool,
@@ -183,6 +185,13 @@ impl SimDisk {
     pub fn set_space(&self, free: Option<u64>) {
         let mut state = self.0.lock();
         state.space = free.map(|free| state.allocated() + free);
+        state.is_quota = false;
+    }
+
+    /// Refuses further allocation although it reports free space, until [`Self::set_space`].
+    pub fn exhaust_quota(&self) {
+        self.set_space(Some(0));
+        self.0.lock().is_quota = true;
     }
 
     /// Makes writes fail with an I/O error after half their bytes.
@@ -690,7 +699,9 @@ impl Disk for SimDisk {
     }
 
     fn space(&self, _: &Path) -> io::Result<DiskSpace> {
-        self.lock_powered().map(|state| DiskSpace { used: state.allocated(), free: state.free() })
+        let state = self.lock_powered()?;
+        let free = if state.is_quota { u64::MAX } else { state.free() };
+        Ok(DiskSpace { used: state.allocated(), free })
     }
 }
 
