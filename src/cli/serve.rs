@@ -40,7 +40,7 @@ use kvorum_script::engine::STACK_SIZE;
 use kvorum_server::sockets::{ClientListeners, listen_tcp};
 use kvorum_server::tls_acceptor::TlsAcceptor;
 use kvorum_server::{self as server, Server, linger, output_limit, user_source};
-use kvorum_storage::allocator::purge_huge_allocations_eagerly;
+use kvorum_storage::allocator::{flush_thread_cache, purge_huge_allocations_eagerly};
 use kvorum_storage::log::disk::local_disk;
 use kvorum_storage::log::timed_disk::DiskCalls;
 use kvorum_storage::log::{self, Log, LogLayout};
@@ -86,6 +86,7 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
         );
     }
     purge_huge_allocations_eagerly();
+    kvorum_runtime::task::after_handover(flush_thread_cache);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(settings.threads)
         .event_interval(POLLS_BEFORE_EVENTS)

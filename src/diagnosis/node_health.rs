@@ -84,11 +84,7 @@ impl NodeHealth<'_> {
         problem = self
             .without_its_replicas(problem)
             .advice("Check its volume. The node returns by itself when the disk answers.");
-        // Otherwise this disk may have the only copy of a write.
-        let is_replaceable = self.member.presence == Presence::HeartbeatsOnly
-            && problem.outages.is_empty()
-            && self.facts.members.iter().all(|one| one.is_linked() || one.node() == node);
-        match is_replaceable {
+        match self.member.presence == Presence::HeartbeatsOnly && self.is_replaceable(&problem) {
             true => problem.step(
                 "Or stop the node, replace the disk, and start it with an empty data directory:",
                 [self.facts.start_command(node)],
@@ -107,6 +103,12 @@ impl NodeHealth<'_> {
         })
     }
 
+    /// Otherwise its disk may have the only copy of a write.
+    fn is_replaceable(&self, problem: &Problem) -> bool {
+        let (members, node) = (&self.facts.members, self.member.node());
+        problem.outages.is_empty() && members.iter().all(|it| it.is_linked() || it.node() == node)
+    }
+
     fn disk_failing(&self) -> Option<Problem> {
         let (node, disk) = (self.member.node(), self.member.usage.disk);
         let summary = match &self.report.log_error {
@@ -119,14 +121,24 @@ impl NodeHealth<'_> {
         };
         let problem = Problem::new(ProblemKind::DiskFailing, Severity::Critical, summary)
             .stopping(reported(self.facts, [self.report], RejectionCause::LogError));
-        Some(self.without_its_replicas(problem).step(
+        let problem = self.without_its_replicas(problem).step(
             format!(
                 "{}Free or add space, delete keys, or repair the disk. Writes then resume by \
                  themselves. To free what deleted and overwritten keys take:",
                 self.page_file_note()
             ),
             [self.redis_cli("BGREWRITEAOF")],
-        ))
+        );
+        let members = &self.facts.members;
+        let is_the_only = members.iter().all(|it| it.is_log_failing == (it.node() == node));
+        Some(match members.len() > 2 && is_the_only && self.is_replaceable(&problem) {
+            true => problem.step(
+                "If it has no space to log the deletes, stop it, and start it with an empty data \
+                 directory:",
+                [self.facts.start_command(node)],
+            ),
+            false => problem,
+        })
     }
 
     /// A sentence and a space, if the node has a page file.

@@ -114,6 +114,7 @@ impl DataLimiter {
         self.executor.replication.maxmemory.store(own.memory, Ordering::Relaxed);
         self.poll_undersized(own.memory, limits.memory);
         self.engine.space_changed.notify_one();
+        self.poll_replica_space(limits.disk > 0);
         let groups = self.engine.attached();
         let engines = groups.iter().chain([&self.engine]);
         let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();

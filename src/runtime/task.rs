@@ -1,9 +1,11 @@
 //! Tasks, and work that blocks. Spawned code is boxed, because tokio's task machinery is otherwise
 //! compiled again for each task.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -19,6 +21,12 @@ use super::simulator::{self, SimulatedTask};
 use super::thread::{self, Thread};
 
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+thread_local! {
+    static HAS_HANDED_OVER: Cell<bool> = const { Cell::new(false) };
+}
+
+static AFTER_HANDOVER: OnceLock<fn()> = OnceLock::new();
 
 /// A spawned task, which goes on if this is dropped. Awaiting it fails if it has panicked or was
 /// aborted.
@@ -63,7 +71,23 @@ impl<T> Future for Task<T> {
 /// Runs a future in a new task.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> Task<T> {
     if_simulated!(Task::Simulated(simulator::spawn(Box::pin(task))));
-    Task::Tokio(tokio::spawn(Box::pin(task) as BoxedFuture<T>))
+    spawn_boxed(Box::pin(task))
+}
+
+fn spawn_boxed<T: Send + 'static>(mut task: BoxedFuture<T>) -> Task<T> {
+    Task::Tokio(tokio::spawn(poll_fn(move |context| {
+        let polled = task.as_mut().poll(context);
+        if HAS_HANDED_OVER.replace(false) {
+            AFTER_HANDOVER.get().inspect(|hook| hook());
+        }
+        polled
+    })))
+}
+
+/// Has `hook` called on a thread that may be idle for long from now on, because another has
+/// [taken over](block_in_place) its tasks.
+pub fn after_handover(hook: fn()) {
+    AFTER_HANDOVER.get_or_init(|| hook);
 }
 
 /// Runs a function on a thread that may block.
@@ -75,7 +99,10 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 /// Runs `work`, which may block, while another thread takes over this one's tasks.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        Ok(RuntimeFlavor::MultiThread) => {
+            HAS_HANDED_OVER.set(true);
+            tokio::task::block_in_place(work)
+        }
         _ => work(),
     }
 }

@@ -85,6 +85,18 @@ pub fn set_eager_purging(is_eager: bool) -> Option<()> {
     Some(())
 }
 
+/// Returns the calling thread's cached allocations to their slabs. Call before it falls idle: each may
+/// be the last one of its slab, and defragmentation cannot move it.
+pub fn flush_thread_cache() {
+    if let Some(Control { path, len }) =
+        IS_GLOBAL.then(|| Control::find(c"thread.tcache.flush")).flatten()
+    {
+        let null = ptr::null_mut();
+        // SAFETY: the control has no input and no output.
+        unsafe { mallctlbymib(path.as_ptr(), len, null, ptr::null_mut(), null, 0) };
+    }
+}
+
 fn set_decay_ms(arena: c_uint, ms: isize) -> Option<()> {
     let decay = Control::find(&CString::new(format!("arena.{arena}.dirty_decay_ms")).ok()?)?;
     // SAFETY: the control is an `ssize_t`.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use crate::compaction::key_files::SegmentReader;
 use crate::load::key_file::{KeyFile, key_file_name};
 use crate::log::disk::if_exists;
+use crate::log::parity::{ParityCheck, parity_file_name};
 use crate::log::scan::{CHUNK, FrameScanner, LaneIdentity, ScanItem};
 use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir};
 use crate::log::{Log, SegmentInfo};
@@ -99,6 +100,8 @@ pub struct LogScrub {
     /// The segments that are left, with their lanes.
     segments: VecDeque<(usize, SegmentInfo)>,
     check: Option<SegmentCheck>,
+    /// The intact segment whose parity is being verified, and the offset reached.
+    parity: Option<((usize, u32), u64)>,
 }
 
 impl LogScrub {
@@ -106,7 +109,8 @@ impl LogScrub {
     pub fn new(store: &Arc<Store>, log: &Arc<Log>) -> LogScrub {
         let of_lane = |lane| log.written_segments(lane).into_iter().map(move |it| (lane, it));
         let segments = (0..log.lanes()).flat_map(of_lane).collect();
-        LogScrub { store: Arc::downgrade(store), log: Arc::downgrade(log), segments, check: None }
+        let (store, log) = (Arc::downgrade(store), Arc::downgrade(log));
+        LogScrub { store, log, segments, check: None, parity: None }
     }
 
     /// The bytes that are left to verify.
@@ -115,7 +119,7 @@ impl LogScrub {
         begun + self.segments.iter().map(|(_, segment)| segment.len).sum::<u64>()
     }
 
-    /// Verifies about a megabyte. Returns the bytes read; `None` if nothing was left. Blocks on the disk.
+    /// Verifies a few megabytes. Returns the bytes read; `None` if nothing was left. Blocks on the disk.
     ///
     /// # Errors
     /// The disk has failed.
@@ -128,6 +132,18 @@ impl LogScrub {
         let Some((store, log)) = self.store.upgrade().zip(self.log.upgrade()) else {
             return Ok(None);
         };
+        if let Some((segment @ (lane, number), offset)) = self.parity.take() {
+            match log.verify_parity(segment, offset)? {
+                ParityCheck::Intact(end) => {
+                    self.parity = Some((segment, end));
+                    return Ok(Some(end - offset));
+                }
+                ParityCheck::End => {}
+                ParityCheck::Damaged => {
+                    store.damage.record_replaced(lane, &parity_file_name(number))
+                }
+            }
+        }
         let mut check = match self.check.take() {
             Some(check) => check,
             None => {
@@ -143,6 +159,9 @@ impl LogScrub {
         let (lane, number, damage) = (check.lane, check.segment.number, &store.damage);
         let (before, verdict) = (check.scan.position(), check.advance()?);
         let read = check.scan.position() - before;
+        if verdict == Some(true) && store.needs_parity() {
+            self.parity = Some(((lane, number), 0));
+        }
         match verdict {
             None => self.check = Some(check),
             // What a failed fsync has lost was logged again.

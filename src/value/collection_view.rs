@@ -21,7 +21,6 @@ use kvorum_base::branch_hint::cold_path;
 use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
 
-use super::collection::cell::is_cell_visible;
 use super::collection::score_index::compare_members;
 use super::collection::value_scan::ValueVisitor;
 use super::collection::{Collection, SCAN_SHIFT, ScoreOrder};
@@ -269,9 +268,7 @@ impl<'a> CollectionView<'a> {
     pub fn contains(&self, name: &[u8]) -> bool {
         match self.elements() {
             Elements::Packed(packed) => packed.contains(name),
-            Elements::Stored(collection) => {
-                collection.cell(name).is_some_and(|cell| is_cell_visible(&cell, self.now))
-            }
+            Elements::Stored(collection) => collection.contains(name, self.now),
             Elements::Listed(_) => self.get(name).is_some(),
         }
     }

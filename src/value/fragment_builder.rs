@@ -61,7 +61,9 @@ impl Entry {
     ) -> Fragment {
         let mut part = self.fragment_without_elements(dots);
         for name in touched {
-            let new = match self.collection(kind).and_then(|body| body.cell(&name)) {
+            let body = self.collection(kind);
+            let leaf = body.and_then(|body| body.uncached_leaf(&name));
+            let new = match body.and_then(|body| body.cell_in(leaf.as_ref(), &name)) {
                 Some(Cell::Single { dot, value, expire_at }) if dots.contains(dot) => {
                     CellUpdate::Single { dot, value, expire_at }
                 }

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
 use kvorum_base::threshold::Threshold;
 
@@ -53,6 +53,44 @@ pub trait PageStore: fmt::Debug + Send + Sync {
 
     /// The memory of all cached chunks, in bytes.
     fn cached_bytes(&self) -> &AtomicUsize;
+
+    /// What may still be loaded; `None` if that is not limited.
+    fn load_quota(&self) -> Option<&LoadQuota> {
+        None
+    }
+}
+
+/// The bytes of chunks that may be loaded before the CLOCK hand has made space again. The hand moves
+/// only between commands, and one command may name an element in each of thousands of chunks.
+///
+/// Once it is spent, a lookup by name caches nothing, and a change first pages out other chunks of
+/// its collection.
+#[derive(Debug)]
+pub struct LoadQuota(AtomicIsize);
+
+impl Default for LoadQuota {
+    fn default() -> LoadQuota {
+        LoadQuota(AtomicIsize::new(isize::MAX / 2))
+    }
+}
+
+impl LoadQuota {
+    /// Sets it.
+    pub fn renew(&self, bytes: usize) {
+        self.0.store(bytes.min(isize::MAX as usize / 2) as isize, Ordering::Relaxed);
+    }
+
+    pub(super) fn spend(&self, bytes: usize) {
+        self.0.fetch_sub(bytes as isize, Ordering::Relaxed);
+    }
+
+    pub(super) fn refund(&self, bytes: usize) {
+        self.0.fetch_add(bytes as isize, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_spent(&self) -> bool {
+        self.0.load(Ordering::Relaxed) <= 0
+    }
 }
 
 /// Owns a page until dropped.
@@ -185,9 +223,7 @@ impl MemoryCap {
     pub fn enforce(&mut self, entry: &mut Entry) {
         let Some((store, allowance)) = &self.limit else { return };
         // Which entry has caused the cached chunks is not known, so all count.
-        let used = |entry: &Entry| {
-            entry.memory() + store.cached_bytes().load(std::sync::atomic::Ordering::Relaxed)
-        };
+        let used = |entry: &Entry| entry.memory() + store.cached_bytes().load(Ordering::Relaxed);
         let before = used(entry);
         self.baseline = Some(match self.baseline {
             Some(baseline) if before <= baseline + allowance => baseline.min(before),

@@ -213,6 +213,13 @@ impl<T> Replica<T> {
         self.barred = barred;
     }
 
+    /// Whether a [recovery](Self::recover) would leave the group empty.
+    pub fn would_recover_nothing(&self, now: MonotonicMs) -> bool {
+        let has_none =
+            |it: &ReplicaStatus| it.last.index == LogIndex(0) && it.phase != MemberPhase::Loading;
+        has_none(&self.status()) && self.fresh_statuses(now).all(|(_, status)| has_none(status))
+    }
+
     /// Restarts a group that has lost its majority, from the newest log among the reachable
     /// members. Returns the member that has it.
     ///
@@ -263,6 +270,7 @@ pub fn split_term(term: u64) -> (u64, u32) {
     (term >> RECOVERIES_SHIFT, term as u32)
 }
 
-pub(crate) fn history_of(term: Term) -> u64 {
+/// Identifies the recovery that a term follows; 0 if there was none.
+pub fn history_of(term: Term) -> u64 {
     term.0 >> HISTORY_SHIFT
 }

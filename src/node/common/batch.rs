@@ -24,6 +24,7 @@ use kvorum_coordinator::tally::AckTally;
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_peer::message::{Message, PUBLISH_TO_ALL, rep_header};
 use kvorum_storage::log::CommitPoint;
+use kvorum_storage::store::change_listener::ChangedKeys;
 use kvorum_value::record::{combine_in_place, is_dependent};
 
 use super::blocked_clients::BlockedClients;
@@ -251,7 +252,7 @@ pub(crate) struct CommandRecords {
     /// Whether the records come from a transaction, and so may belong to different vnodes.
     pub(crate) is_txn: bool,
     /// The changed keys on which clients may be blocked, until those are signalled.
-    pub(crate) changed_keys: Vec<Vec<u8>>,
+    pub(crate) changed_keys: ChangedKeys,
 }
 
 impl CommandRecords {

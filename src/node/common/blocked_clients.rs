@@ -14,6 +14,8 @@ use kvorum_coordinator::blocked_queue::{
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::lock::Mutex;
+use kvorum_storage::store::Store;
+use kvorum_storage::store::change_listener::{ChangeListener, ChangedKeys};
 
 use super::OwnedRequest;
 use super::batch::{Batch, ReplyTo};
@@ -70,6 +72,32 @@ pub(crate) struct BlockedTable {
     claim_timers: BTreeMap<Vec<u8>, MonotonicMs>,
     /// Requests returned to peers at shutdown that those have not confirmed yet.
     pub(crate) released: HashSet<(MemberIndex, u64)>,
+}
+
+impl BlockedTable {
+    /// Those of the changed keys that have waiters. Only consumer groups react to a flush.
+    fn ready_keys(&mut self, changes: ChangedKeys) -> Vec<Vec<u8>> {
+        let flushed = if changes.is_cleared { self.waits.group_keys() } else { Vec::new() };
+        changes.into_names().chain(flushed).filter(|key| self.waits.on_key_changed(key)).collect()
+    }
+}
+
+/// A client's command takes its changes itself. Those of merges, expiry, eviction and flushes arrive
+/// here, and the next batch serves them.
+impl ChangeListener for BlockedClients {
+    fn wants(&self, key: &[u8]) -> bool {
+        self.any() && self.table.lock().waits.has_waiters(key)
+    }
+
+    fn on_changes(&self, _: VnodeId, changes: ChangedKeys) {
+        let mut table = self.table.lock();
+        let keys = table.ready_keys(changes);
+        self.defer_keys(&mut table, keys);
+    }
+
+    fn is_active(&self) -> bool {
+        self.any()
+    }
 }
 
 impl BlockedClients {
@@ -215,16 +243,17 @@ impl BlockedClients {
         true
     }
 
-    /// Marks changed keys as ready for the clients blocked on them.
-    pub(crate) fn signal_changed_keys<'k>(
-        &self,
-        batch: &mut Batch,
-        keys: impl IntoIterator<Item = &'k [u8]>,
-    ) {
-        for key in keys {
-            if self.table.lock().waits.on_key_changed(key) {
-                batch.ready_keys.push_back(key.to_vec());
-            }
+    /// Marks changed keys as ready, so that `batch` serves their clients.
+    pub(crate) fn signal_changes(&self, batch: &mut Batch, changes: ChangedKeys) {
+        batch.ready_keys.extend(self.table.lock().ready_keys(changes));
+    }
+
+    /// Follows the changes of a key at which a request has just been entered. Since it may have
+    /// changed before, it is marked as ready.
+    pub(crate) fn watch_key(self: &Arc<Self>, batch: &mut Batch, store: &Store, key: &[u8]) {
+        store.subscribe(store.vnode_of(key), self.clone());
+        if self.table.lock().waits.on_key_changed(key) {
+            batch.ready_keys.push_back(key.to_vec());
         }
     }
 
@@ -254,25 +283,6 @@ impl BlockedClients {
             keys.extend((*at <= now && waits.on_key_changed(key)).then(|| key.clone()));
             *at > now && waits.has_waiters(key)
         });
-        self.defer_keys(&mut table, keys);
-    }
-
-    /// Wakes the consumers of a stream that has expired.
-    pub(crate) fn signal_expiry(&self, key: &[u8]) {
-        if !self.any() {
-            return;
-        }
-        let mut table = self.table.lock();
-        if table.waits.on_key_changed(key) {
-            self.defer_keys(&mut table, vec![key.to_vec()]);
-        }
-    }
-
-    /// Wakes the consumers whose streams may be gone, after a removal that does not name its keys.
-    pub(crate) fn signal_flush(&self) {
-        let mut table = self.table.lock();
-        let keys = table.waits.group_keys();
-        keys.iter().for_each(|key| _ = table.waits.on_key_changed(key));
         self.defer_keys(&mut table, keys);
     }
 

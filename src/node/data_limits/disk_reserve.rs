@@ -1,13 +1,16 @@
 //! Keeps the [reserve](kvorum_storage::log::space_reserve) of the disks without which no write has
 //! its W copies. While enough others have space, a replica uses its own up, and steps down.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
+use kvorum_membership::usage::ResourceUsage;
 use kvorum_runtime::{info, warn};
 use kvorum_storage::log::disk::DiskSpace;
-use kvorum_storage::log::space_reserve::is_low;
+use kvorum_storage::log::space_reserve::{TIGHT_FREE_MAX, is_low};
 
 use super::DataLimiter;
 
@@ -28,8 +31,13 @@ impl DataLimiter {
         let bytes = logs().flat_map(|log| (0..log.lanes()).map(|lane| log.lane_bytes(lane))).sum();
         let was_low = routes.is_low_on_space(routes.me());
         let DiskSpace { used, free } = own.disk().space(own.dir()).unwrap_or_default();
-        let engines = groups.iter().chain([&self.engine]);
-        let headroom = free.min(engines.map(|it| it.store.page_file_headroom()).sum());
+        let stores = || groups.iter().chain([&self.engine]).map(|it| &it.store);
+        // No key is larger than the logs.
+        let for_copy = (free < 2 * bytes)
+            .then(|| stores().map(|it| it.compaction_headroom(free + bytes)).max())
+            .flatten();
+        let for_pages: u64 = stores().map(|it| it.page_file_headroom()).sum();
+        let headroom = free.min(for_copy.unwrap_or(0) + for_pages);
         let space = DiskSpace { used: used + headroom, free: free - headroom };
         let is_low = is_low(space, bytes, was_low);
         for log in logs() {
@@ -62,6 +70,46 @@ impl DataLimiter {
                 engine.needs_full_disk.fetch_or(is_group, Ordering::Relaxed);
                 engine.wake_compaction();
             }
+        }
+    }
+
+    /// Tells each log how large a write its replicas can store. A frame that they cannot would hold up
+    /// all later writes, also deletes. With `maxdisk`, the members report that instead of their disks.
+    pub(super) fn poll_replica_space(&self, has_maxdisk: bool) {
+        let routes = &self.cluster.routes;
+        let tight_space_of = |peer| {
+            let ResourceUsage { used, limit } = self.usage_of(routes.node(peer)).disk;
+            let free = limit.saturating_sub(used);
+            (limit > 0 && free < 2 * TIGHT_FREE_MAX).then(|| (routes.node(peer), free))
+        };
+        let peers = self.cluster.peers().filter(|_| !has_maxdisk);
+        let free = BTreeMap::from_iter(peers.filter_map(tight_space_of));
+        let is_linked_peer = |peer| peer != routes.me() && routes.reachability(peer).is_linked();
+        let free_on = |mut replicas: Vec<NodeId>, copies: usize| {
+            replicas.retain(|&node| routes.index(node).is_some_and(is_linked_peer));
+            let free_of = |node: &NodeId| free.get(node).copied().unwrap_or(u64::MAX);
+            replicas.sort_by_key(|node| Reverse(free_of(node)));
+            copies.checked_sub(2).and_then(|nth| replicas.get(nth)).map_or(u64::MAX, free_of)
+        };
+        let is_own = |&vnode: &VnodeId| {
+            routes.route(vnode).coordinator == Some(routes.me())
+                && !self.executor.groups.contains(vnode)
+        };
+        let of_vnode = |vnode| {
+            let replicas = routes.replicas(vnode).iter().map(|&it| routes.node(it));
+            let w = self.cluster.strictest_at(vnode).w_min();
+            free_on(replicas.chain(routes.fallbacks(vnode)).collect(), w.into())
+        };
+        let vnodes = self.cluster.replica_vnodes().take_while(|_| !free.is_empty());
+        let least = vnodes.filter(is_own).map(of_vnode).min().unwrap_or(u64::MAX);
+        self.engine.log.iter().for_each(|log| log.record_replica_space(least));
+        for group in self.executor.groups.all() {
+            let Some(log) = group.scheduler().and_then(|it| it.engine.log.clone()) else {
+                continue;
+            };
+            let voters = Vec::from_iter(self.cluster.topology().planned_replicas(&group.spec));
+            let majority = voters.len() / 2 + 1;
+            log.record_replica_space(free_on(voters, majority));
         }
     }
 

@@ -191,15 +191,6 @@ impl Engine {
         homes.filter(is_cold).map(|(_, key)| key.to_vec()).collect()
     }
 
-    /// The bytes of a write's arguments, and of the cold values that it may load and replicate.
-    pub(crate) fn write_size(&self, request: &Request<'_>, vnode: VnodeId) -> usize {
-        let cold_size = |(vnode, key)| {
-            self.store.read_unless_busy(vnode, UnixMs(0), || None, |keys| keys.known_cold_size(key))
-        };
-        let keys = self.has_memory_limit().then(|| self.keys_with_vnodes(request, vnode));
-        request.size() + keys.into_iter().flatten().filter_map(cold_size).sum::<usize>()
-    }
-
     pub(crate) fn load_blocking(&self, batch: &Batch, cold: &ColdKeys) -> std::io::Result<()> {
         for key in cold {
             self.metrics.cold_reads_waited.bump();

@@ -260,7 +260,7 @@ impl Engine {
             thread::sleep(Duration::from_millis(1));
         }
         log.close()?;
-        if self.store.is_single_node() && thread.is_finished() {
+        if self.store.needs_parity() && thread.is_finished() {
             log.cover_end();
         }
         Ok(true)

@@ -15,6 +15,7 @@ pub(super) mod last_txns;
 mod maintenance;
 pub mod scrub;
 mod usage;
+mod write_size;
 
 use std::fmt;
 use std::sync::Arc;
@@ -493,7 +494,7 @@ impl Engine {
     }
 
     /// Why not even deletes are taken, if they are not.
-    pub(super) fn disk_error(&self) -> Option<String> {
+    pub(crate) fn disk_error(&self) -> Option<String> {
         let is_paused = self.awaits_compaction.load(Ordering::Relaxed) && self.has_only_reserve();
         self.log_fault(Log::has_space_for_deletes)
             .or_else(|| is_paused.then(|| AWAITS_COMPACTION.to_owned()))

@@ -37,6 +37,8 @@ pub struct Scrubber {
     done: AtomicU64,
     ended_ms: AtomicU64,
     has_failed: AtomicBool,
+    /// How many have begun. Each group then checks its own state file.
+    pub(crate) begun: AtomicU64,
 }
 
 /// The progress of the latest scrub.
@@ -116,6 +118,7 @@ impl Engine {
         scrubber.total.store(logs.iter().map(LogScrub::remaining).sum(), Relaxed);
         scrubber.done.store(0, Relaxed);
         scrubber.has_failed.store(false, Relaxed);
+        scrubber.begun.fetch_add(1, Relaxed);
         self.scrub_metadata().await;
         for log in logs {
             self.scrub_log(log).await;

@@ -38,12 +38,14 @@ use kvorum_runtime::task::{Task, consume_budget, spawn, spawn_blocking, yield_to
 use kvorum_runtime::time::{Instant, sleep, sleep_until, timeout};
 use kvorum_runtime::{error, info};
 use kvorum_storage::log::disk::is_disk_full;
+use kvorum_storage::node_state::GROUPS_DIR;
 use kvorum_storage::scrub::verify_segment;
 use kvorum_storage::store::point_in_time::PointInTime;
 use kvorum_value::record::LARGE_RECORD_SIZE;
 
 use super::catch_up::{CopyOffer, LaneCopies, SegmentVerifier, read_stored};
 use super::copy_message::CopyMessage;
+use super::damaged_logs::DamagedLogs;
 use super::link::{GroupChannel, GroupLinks, PartWriter, Urgency};
 use super::receipts::ReceiptMailbox;
 use super::store::{GroupLane, GroupStore, StoreLoader};
@@ -85,7 +87,7 @@ pub(super) enum GroupEvent {
     Topology,
     /// The data directory has turned out to be an older copy.
     DataLoss,
-    Loaded(LoadedLane, Option<GroupStore>),
+    Loaded(LoadedLane, Option<GroupStore>, DamagedLogs),
     /// The result of reading entries for a follower in this term.
     Stored(NodeId, Term, Option<(StoredEntries, PlacedSeal)>),
     CopyFetched(CopyOffer, std::io::Result<()>),
@@ -156,8 +158,11 @@ struct GroupDriver {
     state: ReplicaState,
     /// Whether the last write of the state has failed.
     has_state_error: bool,
+    /// The number of the node's last scrub that has checked its file.
+    scrubbed: u64,
     must_sync: bool,
     copies: LaneCopies,
+    damaged_logs: DamagedLogs,
     /// Where the last read of stored entries for each follower has ended, and in which term.
     read_until: BTreeMap<NodeId, (Term, PlacedSeal)>,
     /// The frames of the last status that each member was sent, while there is no leader.
@@ -200,12 +205,14 @@ pub(super) async fn drive_group(
     let mut driver = GroupDriver {
         replica: Replica::new(options, state, fastrand::u64(..), links.clock.now()),
         copies: LaneCopies::new(group.spec.id, &links),
+        damaged_logs: DamagedLogs::default(),
         handle,
         links,
         store: None,
         loading: None,
         state,
         has_state_error: false,
+        scrubbed: 0,
         must_sync,
         read_until: BTreeMap::new(),
         last_status: BTreeMap::new(),
@@ -235,6 +242,10 @@ impl GroupDriver {
             self.take_inputs();
             let effects = self.replica.take_effects();
             self.apply_all(effects).await;
+            let scrub = self.handle.loader.node.engine.scrubber.begun.load(Ordering::Relaxed);
+            if std::mem::replace(&mut self.scrubbed, scrub) != scrub {
+                self.scrub_state().await;
+            }
             self.release();
             self.publish();
             let next_turn_at = self.plan_next_turn(inbox.clock.now());
@@ -383,7 +394,8 @@ impl GroupDriver {
             GroupEvent::Refused(node) => self.replica.on_not_leading(node, now.0),
             GroupEvent::Topology => self.update_plan(),
             GroupEvent::DataLoss => self.feed(now, Replica::on_data_loss),
-            GroupEvent::Loaded(loaded, store) => {
+            GroupEvent::Loaded(loaded, store, damaged_logs) => {
+                self.damaged_logs = damaged_logs;
                 (self.store, self.loading, self.progress) = (store, None, (0, 0));
                 self.handle
                     .loader
@@ -407,7 +419,13 @@ impl GroupDriver {
                 }
                 let _ = answer.send(self.replica.transfer_leadership(now.0));
             }
-            GroupEvent::Recover(answer) => _ = answer.send(self.feed(now, Replica::recover)),
+            GroupEvent::Recover(answer) => {
+                let objection = self.damaged_logs.objection(self.replica.term());
+                let _ = answer.send(match objection {
+                    Some(why) if self.replica.would_recover_nothing(now.0) => Err(why),
+                    _ => self.feed(now, Replica::recover),
+                });
+            }
             GroupEvent::ReadReplica(vnodes, answer) => {
                 let is_down = self.replica.route(now.0) == GroupRoute::Down;
                 if let Some(GroupStore { scheduler, .. }) = self.store.as_ref().filter(|_| is_down)
@@ -491,6 +509,7 @@ impl GroupDriver {
             self.copies.discard_fetched(&self.handle.loader.files);
         }
         if result.is_err_and(|why| is_disk_full(&why)) {
+            self.damaged_logs.remove(term);
             self.feed(now, |replica, env| replica.on_copy_too_large(from, term, last, env));
         }
     }
@@ -499,6 +518,9 @@ impl GroupDriver {
         if self.route == GroupRoute::Serve && now.0 >= self.next_ranks_at {
             self.next_ranks_at = now.0.next_tick(RANKS_CHECK_MS);
             self.update_ranks();
+        }
+        if self.replica.has_lane() && !self.replica.has_amnesia() {
+            self.damaged_logs.remove(self.replica.term());
         }
         let (store, node) = (self.store.as_ref(), &self.handle.loader.node.engine);
         let is_retaining = self.replica.retained_position().is_some();
@@ -603,8 +625,9 @@ impl GroupDriver {
                 let (handle, offer) = (self.handle.clone(), (from, self.replica.term(), last));
                 let done = move |result| handle.post(GroupEvent::CopyFetched(offer, result));
                 let StoreLoader { node, files, .. } = &self.handle.loader;
-                let size_max = if self.replica.can_vacate() {
-                    node.engine.spare_disk_bytes()
+                let removable = self.damaged_logs.removable_size(self.replica.term());
+                let size_max = if self.replica.can_vacate() || removable > 0 {
+                    node.engine.spare_disk_bytes().saturating_sub(removable)
                 } else {
                     u64::MAX
                 };
@@ -646,6 +669,16 @@ impl GroupDriver {
         }
     }
 
+    /// Writes the state again if its file is missing or damaged.
+    async fn scrub_state(&mut self) {
+        let StoreLoader { node, group, files, .. } = self.handle.loader.clone();
+        let is_valid = spawn_blocking(move || files.has_valid_state()).await.unwrap_or(true);
+        if !is_valid && self.state != ReplicaState::default() && !self.has_state_error {
+            self.apply_all(vec![Effect::Persist(self.state)]).await;
+            node.engine.report_repaired(format!("{GROUPS_DIR}/{}/state", group.spec.id.0));
+        }
+    }
+
     /// Sends the last status again, which claims nothing that is not durable.
     fn repeat_status(&self) {
         for (&to, frames) in &self.last_status {
@@ -665,11 +698,12 @@ impl GroupDriver {
             if !is_clean.unwrap_or(false) {
                 sleep(DISK_RETRY_PAUSE).await;
             }
-            if let Some((loaded, store)) = handle
-                .retry("load the log", move |loader| loader.reload(&effect, lacks_value))
-                .await
-            {
-                handle.post(GroupEvent::Loaded(loaded, store));
+            let load = move |loader: &StoreLoader| {
+                let (loaded, store) = loader.reload(&effect, lacks_value)?;
+                Ok(GroupEvent::Loaded(loaded, store, loader.files.damaged_logs()))
+            };
+            if let Some(event) = handle.retry("load the log", load).await {
+                handle.post(event);
             }
         }));
     }

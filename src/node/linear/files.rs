@@ -6,7 +6,8 @@
 //!                     had-log     empty; `log` was loaded, and this node has not removed it
 //!                     copy.part/  a copy of the leader's WAL that is being received
 //!                     copy/       a complete copy, which replaces `log` before the next load
-//!                     old-<ms>/   a WAL that was corrupt or of an abandoned history
+//!                     old-<ms>/   a WAL that may have diverged, or is of an abandoned history
+//!                     damaged-<history>-<ms>/   a WAL that is corrupt
 //!
 //!  state:  "KVGROUP" │ format u16 = 1 │ amnesia u8 │ term v │ voted v: 0, or node + 1
 //!          │ boot id bytes │ crc32 u32                                     (v = varint)
@@ -19,10 +20,12 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use super::damaged_logs::{DAMAGED, DamagedLogs};
 use crate::common::clock;
 use kvorum_base::id::NodeId;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_linear::replica::ReplicaState;
+use kvorum_linear::replica::amnesia::history_of;
 use kvorum_raft::log::Term;
 use kvorum_raft::state_machine::HardState;
 use kvorum_ring::topology::groups::GroupId;
@@ -124,6 +127,11 @@ impl GroupFiles {
         Ok(state)
     }
 
+    /// Whether the state's file can be read, and is valid.
+    pub(super) fn has_valid_state(&self) -> bool {
+        local_disk().read(&self.dir.join("state")).is_ok_and(|bytes| decode_state(&bytes).is_ok())
+    }
+
     /// Durably replaces the state. `unsynced_in`: the page cache that may have the only copy of
     /// acknowledged entries.
     pub(super) fn write_state(
@@ -185,6 +193,21 @@ impl GroupFiles {
         self.move_log(&path).map(|()| path)
     }
 
+    /// Renames the WAL, which is corrupt, and returns its new path.
+    pub(super) fn set_damaged_log_aside(&self) -> io::Result<PathBuf> {
+        let state = self.read_state("")?;
+        if state.may_diverge {
+            return self.set_log_aside();
+        }
+        let history = history_of(state.hard_state.term);
+        let path = self.dir.join(format!("{DAMAGED}{history}-{}", clock::now().0));
+        self.move_log(&path).map(|()| path)
+    }
+
+    pub(super) fn damaged_logs(&self) -> DamagedLogs {
+        DamagedLogs::find(&self.dir)
+    }
+
     /// Records that there is a WAL. If that fails, its loss is merely not reported.
     pub(super) fn record_log(&self) {
         let _ = local_disk().open_or_create(&self.dir.join(HAD_LOG), FileMode::Normal);
@@ -212,7 +235,7 @@ impl GroupFiles {
             .list(&self.dir)
             .unwrap_or_default()
             .iter()
-            .any(|name| name.starts_with(SET_ASIDE))
+            .any(|name| name.starts_with(SET_ASIDE) || name.starts_with(DAMAGED))
     }
 
     /// Writes this group of a snapshot: its WAL by `write_log`, and its state.

@@ -4,6 +4,7 @@
 
 mod catch_up;
 mod copy_message;
+mod damaged_logs;
 mod driver;
 pub mod files;
 mod link;

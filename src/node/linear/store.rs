@@ -220,7 +220,7 @@ impl StoreLoader {
                     self.files.remove_log()?;
                 }
                 Err(why) if why.kind() == ErrorKind::InvalidData => {
-                    let path = self.files.set_log_aside()?;
+                    let path = self.files.set_damaged_log_aside()?;
                     error!(group, %why, ?path, "the log of a linear group is corrupt and was set aside; waiting for a copy from the leader");
                     damaged.record(format!("{GROUPS_DIR}/{group}/log"));
                 }

@@ -81,7 +81,7 @@ impl RepairService {
         let (mut lost, mut listed) = (Vec::new(), BTreeSet::new());
         for engine in self.engine.attached().iter().chain([&self.engine]) {
             let keys = engine.store.damage.keys();
-            if let Some(log) = engine.log.as_ref().filter(|_| self.engine.store.is_single_node()) {
+            if let Some(log) = engine.log.as_ref().filter(|_| engine.store.needs_parity()) {
                 engine.store.damage.repair_from_parity(log);
             }
             self.report_damaged_files(engine);

@@ -201,7 +201,7 @@ impl Executor {
 
     fn can_delete_expired(&self, vnode: VnodeId) -> bool {
         let routes = &self.cluster.routes;
-        routes.route(vnode).coordinator == Some(routes.me()) && self.engine.log_error().is_none()
+        routes.route(vnode).coordinator == Some(routes.me()) && self.engine.disk_error().is_none()
     }
 
     /// A triage with the evidence that this node has now. A coordinator asks for more.
@@ -276,7 +276,7 @@ impl Executor {
                 self.check_ttls(batch, excess.iter().map(|it| (vnode, it.clone()))).await;
             self.update_expiry_role(batch, vnode, announced);
             let (mut seen, announces) = (HashSet::new(), *announced);
-            let is_observed = batch.events.is_enabled() || self.local.blocked.any();
+            let is_observed = batch.events.is_enabled();
             let mut announce = |key: &[u8], at| {
                 if announces
                     && seen.insert(key.to_vec())
@@ -286,10 +286,7 @@ impl Executor {
                 }
             };
             let due = self.engine.store.write(vnode, now, |locked| match is_observed {
-                true => locked.take_expired_observed(now, KEYS_MAX, |key, at| {
-                    self.local.blocked.signal_expiry(key);
-                    announce(key, at);
-                }),
+                true => locked.take_expired_observed(now, KEYS_MAX, &mut announce),
                 false => locked.take_expired(now, KEYS_MAX),
             });
             // Without another replica, no extension can be missing.
@@ -377,7 +374,8 @@ impl Executor {
     /// Restarts the batch after it has been sent, pausing first if that is due.
     async fn begin_expiry_round(&self, batch: &mut Batch, pace: &mut SweepPace) {
         let now = Instant::now();
-        if now >= pace.pause_at {
+        // On a nearly full disk, the pause lets the node measure it before the reserve is gone.
+        if now >= pace.pause_at || self.engine.log.as_ref().is_some_and(|it| it.is_low_on_space()) {
             batch.grace_guard.leave();
             sleep(PAUSE_MIN).await;
             let is_behind = now > pace.started_at + SWEEP_MAX;

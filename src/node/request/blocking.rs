@@ -129,6 +129,10 @@ impl Scheduler {
                 self.local.blocked.enter(conditions_of(request, &keys), runs, blocked);
             (id, ending.and_then(|ending| self.local.blocked.end(id, ending)))
         };
+        let watch_keys = |batch: &mut Batch| {
+            keys.iter()
+                .for_each(|key| self.local.blocked.watch_key(batch, &self.engine.store, key));
+        };
         let mark = out.bytes.len();
         // In a shard, earlier clients may wait for a lock, and this one would time out behind them
         // although its key has elements.
@@ -147,7 +151,9 @@ impl Scheduler {
                 &mut || ReplyTo::Blocked { blocked: self.local.blocked.clone(), id: enter(true).0 };
             match self.coordinate_now(batch, task, out, runs) {
                 pending @ RequestOutcome::Pending(_) => {
-                    self.local.blocked.release_served(batch);
+                    if !self.local.blocked.release_served(batch) {
+                        watch_keys(batch);
+                    }
                     return pending;
                 }
                 RequestOutcome::Replied(FwdStatus::Ok) if is_null_reply(&out.bytes[mark..]) => {}
@@ -159,8 +165,7 @@ impl Scheduler {
             batch.complete(reply_to, FwdStatus::Ok, reply);
             return RequestOutcome::PENDING;
         }
-        // A key may have changed between the read and the enqueue.
-        batch.ready_keys.extend(keys.iter().map(|key| key.to_vec()));
+        watch_keys(batch);
         RequestOutcome::PENDING
     }
 

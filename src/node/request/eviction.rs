@@ -278,8 +278,6 @@ impl Scheduler {
         if self.local.role.has_peers() {
             self.coordinator.replicate(batch, vnode, &[], None, 1);
         }
-        // A client that is blocked on a stream's group gets an error when the stream is gone.
-        self.local.blocked.signal_changed_keys(batch, [&key[..]]);
         true
     }
 }

@@ -98,19 +98,15 @@ impl KeyLocator {
         }
     }
 
-    /// The bytes of the cold values that a write at level `linear` may log again, judging by this
+    /// The [rewritten size](Engine::rewritten_size) of a write at level `linear`, judging by this
     /// replica.
-    pub fn cold_size_in_group(&self, request: &Request<'_>) -> usize {
+    pub fn rewritten_size_in_group(&self, request: &Request<'_>) -> usize {
         if !self.groups.is_any() || !self.engine.has_memory_limit() || !request.writes() {
             return 0;
         }
         let scheduler = self.group_for(request).ok().flatten().and_then(|it| it.scheduler());
-        match (scheduler, keys_of(request).next()) {
-            (Some(it), Some(key)) if it.engine.store.may_lack_memory() => {
-                it.engine.write_size(request, self.cluster.vnode_of(key)) - request.size()
-            }
-            _ => 0,
-        }
+        let found = scheduler.zip(keys_of(request).next());
+        found.map_or(0, |(it, key)| it.engine.rewritten_size(request, self.cluster.vnode_of(key)))
     }
 
     /// Whether a request names a key of level `linear`.

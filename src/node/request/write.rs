@@ -63,7 +63,7 @@ impl WriteContext<'_> {
         if may_skip_handler
             && write_plain(keys, (spec, args), self.actor, &mut self.records.bytes, out)
         {
-            self.end_record(args[1]);
+            self.records.end_record();
             return Ok(());
         }
         self.run_handler(keys, (spec, args), (now, random), out)
@@ -180,19 +180,19 @@ impl WriteContext<'_> {
         } else {
             keys.apply(key, change, self.actor, &mut self.records.bytes)?;
         }
-        self.end_record(key);
+        self.records.end_record();
         if unlikely!(has_events) {
             self.events.changed(keys, (key, events), before, previous_key, self.expired_events);
         }
         Ok(())
     }
 
-    /// Marks the bytes appended since the last change as the record of `key`.
+    /// Takes a transaction's changes of the keys at which clients are blocked, so that its own batch
+    /// serves them.
     #[inline(always)]
-    fn end_record(&mut self, key: &[u8]) {
-        self.records.end_record();
+    pub(super) fn take_changes(&mut self, txn: &mut TxnGuard<'_>) {
         if unlikely!(self.blocked.any()) {
-            self.records.changed_keys.push(key.to_vec());
+            txn.take_changes(self.blocked, &mut self.records.changed_keys);
         }
     }
 
@@ -219,7 +219,7 @@ impl WriteContext<'_> {
             let existed = self.events.is_enabled()
                 && self.events.before_change(&keys, key, self.expired_events);
             before = keys.install_built(key, built, &self.records.bytes);
-            self.end_record(key);
+            self.records.end_record();
             if unlikely!(self.events.is_enabled()) {
                 self.events.changed(&keys, (key, events), existed, None, self.expired_events);
             }
@@ -233,6 +233,7 @@ impl WriteContext<'_> {
             applied.expect("small writes and deletes cannot fail");
             previous_key = Some(mutation.0);
         }
+        self.take_changes(txn);
         Some(before)
     }
 }
@@ -301,6 +302,9 @@ impl LocalExecutor {
                 None => write.run(keys, (request.spec, request.args), clock, out),
                 Some(tag) => write.run_with_receipt(keys, (request, tag), clock, out),
             }?;
+            if unlikely!(self.blocked.any()) {
+                keys.take_changes(&*self.blocked, &mut write.records.changed_keys);
+            }
             if write.has_peers {
                 self.unsent_txns.on_write(&mut batch.txns, write.records, &[vnode]);
             }
@@ -316,7 +320,7 @@ impl LocalExecutor {
     pub(super) fn signal_changes(&self, batch: &mut Batch) {
         if unlikely!(!batch.records.changed_keys.is_empty()) {
             let changed = std::mem::take(&mut batch.records.changed_keys);
-            self.blocked.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+            self.blocked.signal_changes(batch, changed);
         }
     }
 

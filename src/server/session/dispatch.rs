@@ -354,7 +354,7 @@ impl Session {
                 server.settings().scan_own_slots && !self.client.is_console();
         }
         // A group has one queue for all clients, so each may fill only its window.
-        let cold_size = server.node.executor.router.locator.cold_size_in_group(request);
+        let rewritten_size = server.node.executor.router.locator.rewritten_size_in_group(request);
         let outcome = submit(&server.node, &mut self.batch, request, out, &self.replies);
         let RequestOutcome::Pending(progress) = outcome else { return };
         self.timer.is_deferred |= progress.is_deferred;
@@ -373,8 +373,8 @@ impl Session {
             false => ExpectedReply::Read,
         };
         self.track_pending(Submitted::Pending, expected);
-        if cold_size > 0 {
-            self.window.account(cold_size);
+        if rewritten_size > 0 {
+            self.window.account(rewritten_size);
         }
     }
 

@@ -311,13 +311,8 @@ impl Testbed {
         format!("{} at {at} of {len}, flips: {flips}", path.display())
     }
 
-    /// Without the logs that were set aside, which the operator removes.
     pub(crate) fn allocated_bytes(&self, id: usize) -> u64 {
-        let disk = &self.hosts[&id].disk;
-        let set_aside =
-            disk.paths().into_iter().filter(|it| it.to_string_lossy().contains("/old-"));
-        let size: usize = set_aside.filter_map(|path| Some(disk.bytes(&path)?.len())).sum();
-        disk.space(&self.data_dir(id)).expect("the disk is on").used - size as u64
+        self.hosts[&id].disk.space(&self.data_dir(id)).expect("the disk is on").used
     }
 
     pub(crate) fn log(&self, event: &str) {

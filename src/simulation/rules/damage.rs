@@ -11,7 +11,9 @@ use crate::support::hosts::Damage;
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{LEVELS, Level, SETUPS, WITHIN, await_equal, random_text, run, settle, try_run};
+use super::{
+    LEVELS, Level, SETUPS, WITHIN, await_equal, random_text, run, run_each, settle, try_run,
+};
 
 const KEYS: usize = 400;
 const COLD: &str = "--maxmemory 200kb --segment-size 1mb";
@@ -97,6 +99,7 @@ fn client_that_meets_a_damaged_value_gets_it_from_a_replica() {
         for level in LEVELS {
             let mut data = Data::new(3, level, COLD);
             let node = data.coordinator();
+            data.cluster.remove_parity(node);
             for nth in [0, 11] {
                 data.damage_value(node, nth, any_damage());
                 let reply = try_run(&data.cluster, node % 3 + 1, &Data::read(nth));
@@ -235,6 +238,20 @@ fn scrub_restores_the_files_that_a_running_node_has_lost() {
 }
 
 #[test]
+fn scrub_restores_the_state_of_a_group_on_all_its_replicas() {
+    simulate(|| {
+        let mut data = Data::new(3, Level::Linear, "");
+        (1..=3).for_each(|node| data.cluster.write_file(node, "linear/0/state", b"damaged"));
+        data.scrub();
+        settle();
+        (1..=3).for_each(|node| data.cluster.kill(node));
+        (1..=3).for_each(|node| data.cluster.launch(node));
+        data.cluster.await_all();
+        data.assert_readable();
+    });
+}
+
+#[test]
 fn damage_at_different_places_on_all_nodes_loses_nothing() {
     simulate(|| {
         for level in LEVELS {
@@ -242,6 +259,7 @@ fn damage_at_different_places_on_all_nodes_loses_nothing() {
             for nth in 0..12 {
                 data.damage_value(nth % 3 + 1, 5 * nth, any_damage());
             }
+            (1..=3).for_each(|node| data.cluster.remove_parity(node));
             let output = data.scrub();
             assert!(!output.contains("keys restored: 0"), "{output}");
             data.assert_repaired();
@@ -279,6 +297,46 @@ fn leader_sends_no_damaged_copy() {
             assert!(!data.cluster.log_text(wiped).contains("corrupt"));
             data.assert_repaired();
         }
+    });
+}
+
+#[test]
+fn corrupt_linear_log_is_removed_once_the_leader_has_replaced_it() {
+    simulate(|| {
+        for has_space in [true, false] {
+            let mut data = Data::new(3, Level::Linear, COLD);
+            let node = data.coordinator() % 3 + 1;
+            data.cluster.kill(node);
+            data.cluster.remove_parity(node);
+            data.damage_value(node, 0, Damage::FlippedBit);
+            data.cluster.set_disk_space(node, (!has_space).then_some(1 << 20));
+            data.cluster.restart(node);
+            until("the copy has replaced the log", WITHIN, || {
+                let segments = data.cluster.segments(node, "linear");
+                let is_replaced = segments.iter().all(|name| name.contains("/log/"))
+                    && data.cluster.has_stored(node, data.values[0].as_bytes());
+                is_replaced.then_some(()).ok_or_else(|| format!("{segments:?}"))
+            });
+            assert!(data.cluster.log_text(node).contains("removed a corrupt log"));
+            data.cluster.set_disk_space(node, None);
+            data.assert_repaired();
+        }
+    });
+}
+
+#[test]
+fn recovery_does_not_empty_a_group_whose_logs_are_all_corrupt() {
+    simulate(|| {
+        let mut data = Data::new(3, Level::Linear, "");
+        (1..=3).for_each(|node| data.cluster.kill(node));
+        for node in 1..=3 {
+            data.cluster.remove_parity(node);
+            data.damage_value(node, node, Damage::FlippedBit);
+            data.cluster.launch(node);
+        }
+        settle();
+        let reply = try_run(&data.cluster, 1, "KV.LINEAR RECOVER");
+        assert!(reply.text().contains("all keys would be lost"), "{reply:?}");
     });
 }
 
@@ -345,6 +403,53 @@ fn single_node_repairs_a_bad_block_anywhere_in_its_log() {
             }
             assert!(data.scrub().contains("damaged files: 0"));
         }
+    });
+}
+
+#[test]
+fn scrub_writes_damaged_or_missing_parity_again() {
+    simulate(|| {
+        for level in [Level::Eventual, Level::Linear] {
+            let mut data = Data::new(1, level, "--segment-size 1mb");
+            let below = if level == Level::Linear { "linear" } else { "log" };
+            let is_removed = fastrand::bool();
+            for segment in data.cluster.segments(1, below) {
+                let parity = PathBuf::from(segment).with_extension("par");
+                match data.cluster.read_file(1, parity.to_str().unwrap()) {
+                    Some(_) if is_removed => data.cluster.remove_file(1, &parity),
+                    Some(mut bytes) => {
+                        bytes.iter_mut().skip(8).for_each(|byte| *byte ^= 1);
+                        data.cluster.write_file(1, parity.to_str().unwrap(), &bytes);
+                    }
+                    None => {}
+                }
+            }
+            assert_eq!(data.scrub().contains("damaged files: 0"), is_removed, "{level:?}");
+            settle();
+            assert!(data.scrub().contains("damaged files: 0"), "{level:?}");
+            data.cluster.kill(1);
+            data.damage_value(1, 0, any_damage());
+            data.cluster.restart(1);
+            data.assert_readable();
+        }
+    });
+}
+
+#[test]
+fn key_with_one_replica_is_repaired_from_parity() {
+    simulate(|| {
+        let mut cluster = Level::Eventual.start(3, "--segment-size 1mb");
+        let value = random_text(4_000);
+        run(&cluster, 1, "KV.KEYSPACE CREATE one: N 1");
+        // With little else in the log, its parity would have the same bytes, and be damaged too.
+        run_each(&cluster, 1, 0..100, &format!("SET one:{{key}}:# {}", random_text(4_000)));
+        run(&cluster, 1, &format!("SET one:{{key}} {value}"));
+        settle();
+        let node = (1..=3).find(|&it| cluster.has_stored(it, value.as_bytes())).unwrap();
+        cluster.kill(node);
+        cluster.damage_bytes(node, &value.as_bytes()[..32], any_damage());
+        cluster.restart(node);
+        assert!(run(&cluster, 1, "GET one:{key}") == Value::bulk(&value));
     });
 }
 

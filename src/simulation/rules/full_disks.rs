@@ -1,5 +1,8 @@
 //! Deleting frees a disk that the data has filled.
 
+use std::time::Duration;
+
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::Value;
 use crate::support::cluster::Cluster;
@@ -51,6 +54,49 @@ fn deletes_free_the_disks_that_writes_have_filled() {
             }
             settle();
             (0..count / 8).for_each(|nth| drop(run(&cluster, 1, &write(count + nth))));
+        }
+    });
+}
+
+/// Compaction removes the oldest segment first, so it must be able to copy the list.
+#[test]
+fn deletes_free_a_disk_whose_oldest_key_is_larger_than_the_reserve() {
+    simulate(|| {
+        for &(nodes, level) in &SETUPS[..3] {
+            let cluster = level.start(nodes, "--segment-size 1mb --lanes 1");
+            (1..=nodes).for_each(|it| cluster.set_disk_space(it, Some(30 << 20)));
+            (0..160).for_each(|_| {
+                drop(run(&cluster, 1, &format!("RPUSH list {}", random_text(50_000))))
+            });
+            let count = fill(&cluster);
+            for nth in 0..count {
+                run(&cluster, nodes, &format!("DEL{}", String::from_iter(keys(nth))));
+            }
+            settle();
+            (0..count / 2).for_each(|nth| drop(run(&cluster, 1, &write(nth))));
+            assert_eq!(run(&cluster, 1, "LLEN list"), Value::Integer(160), "{nodes} {level:?}");
+        }
+    });
+}
+
+#[test]
+fn expiry_of_all_keys_frees_full_disks() {
+    simulate(|| {
+        for &(nodes, level) in &SETUPS[..3] {
+            let cluster = level.start(nodes, "--segment-size 1mb --lanes 1");
+            (1..=nodes).for_each(|it| cluster.set_disk_space(it, Some(48 << 20)));
+            let script = "for i = 1, 50 do \
+                redis.call('SET', ARGV[1] .. i, 'v', 'PXAT', ARGV[2]) end";
+            let now = run(&cluster, 1, "EVAL return(redis.call('TIME')[1]+0) 0");
+            let Value::Integer(now) = now else { panic!("{now:?}") };
+            let at = (now + 60) * 1_000;
+            let mut client = cluster.client(1);
+            let mut add =
+                || client.call(&["EVAL", script, "0", &random_text(400), &at.to_string()]);
+            (0..4_000).position(|_| add().unwrap().error_code().is_some()).expect("a full disk");
+            thread::sleep(Duration::from_secs(90));
+            (0..100).for_each(|nth| drop(run(&cluster, nodes, &write(nth))));
+            assert!(cluster.tool(1, &["status"]).0.success(), "{nodes} nodes, {level:?}");
         }
     });
 }

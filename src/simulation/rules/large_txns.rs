@@ -91,7 +91,11 @@ fn txn_across_shards_that_exceeds_the_free_space_is_refused_before_it_is_decided
         run_each(cluster, 1, 0..KEYS, &format!("SET key:# {}", random_text(VALUE_SIZE)));
         settle();
         (1..=3).for_each(|node| cluster.set_disk_space(node, Some(3 << 20)));
-        for commands in ["EXPIRE key:# 1000", "RENAME key:# new:#"] {
+        for commands in [
+            "EXPIRE key:# 1000",
+            "RENAME key:# new:#",
+            "EVAL redis.call('APPEND',KEYS[1],string.rep('x',9e4)) 1 key:#",
+        ] {
             let reply = exec_each(cluster, 2, commands);
             assert!(reply.text().contains("MISCONF"), "{commands}: {reply:?}");
         }

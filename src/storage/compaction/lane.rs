@@ -1,7 +1,6 @@
 //! Per-lane compaction state: the estimate of live bytes and the work in progress.
 
 use crate::log::compaction_policy::smoothed_live_bytes;
-use crate::log::parity::ParityWriter;
 use kvorum_runtime::time::Instant;
 
 use super::generations::Generations;
@@ -37,7 +36,6 @@ pub(super) struct LaneCompaction {
     pub(super) waiting: Option<SegmentScan>,
     pub(super) waits: u32,
     pub(super) generations: Generations,
-    pub(super) parity: ParityWriter,
     /// A rewrite of the oldest generation that has yielded to other lanes.
     pub(super) paused: Option<LaneRewrite>,
     /// The live fraction of the most recently compacted data.

@@ -58,6 +58,7 @@ use kvorum_runtime::error;
 use kvorum_runtime::lock::{Condvar, Mutex};
 use kvorum_runtime::time::Instant;
 
+use super::allocator::flush_thread_cache;
 use super::load::key_file::key_file_name;
 use super::log::compaction_policy::{
     LaneBytes, RATE_MAX, RATE_MIN, lane_size_min, limits_within, segment_size,
@@ -420,11 +421,10 @@ impl Compactor {
     /// have more left.
     fn step_parity(&mut self) -> u64 {
         // They are optional, so they take no reserved space, and a failure is not retried.
-        if !(self.log.has_entries() || self.store.is_single_node()) || self.log.lacks_space() {
+        if !self.store.needs_parity() || self.log.lacks_space() {
             return 0;
         }
-        let lanes = self.lanes.iter_mut().enumerate();
-        let steps = lanes.map(|(number, lane)| lane.parity.step(&self.log, number));
+        let steps = (0..self.lanes.len()).map(|lane| self.log.extend_parity(lane));
         let unfinished = steps.filter(|step| matches!(step, Ok(true))).count() as u64;
         if unfinished == 0 {
             self.parity_ended = Instant::now();
@@ -614,7 +614,12 @@ impl Compactor {
     /// Whether `bytes` can be appended to a lane before any space is reclaimed.
     fn has_space(&self, lane: usize, bytes: u64) -> bool {
         let segment = self.segment_size(lane);
-        let free = || self.log.disk().space(self.log.dir()).unwrap_or_default().free;
+        // A rewrite must not take the space for a copy of the largest key, or writes would stop.
+        let free = || {
+            let free = self.log.disk().space(self.log.dir()).unwrap_or_default().free;
+            let capacity = free.saturating_add(self.log.lane_bytes(lane));
+            free.saturating_sub(self.store.compaction_headroom(capacity))
+        };
         self.log.write_error().is_none() && free() > bytes + 2 * u64::from(segment)
     }
 
@@ -788,6 +793,7 @@ impl Compactor {
         }?;
         let mut status = self.shared.status.lock();
         status.stuck.retain(|stuck| (stuck.lane, stuck.number) != (lane, number));
+        self.store.record_removal(len);
         status.segments += 1;
         status.removed += len;
         if self.lanes[lane].requested_through.is_some_and(|last| number <= last) {
@@ -859,7 +865,12 @@ pub fn compaction_loop(mut compactor: Compactor) {
     let _witness = PanicReporter(shared.clone());
     let mut due = Instant::now();
     while !shared.is_stopped() {
-        match compactor.step() {
+        let had_job = compactor.job.is_some();
+        let step = compactor.step();
+        if had_job && compactor.job.is_none() {
+            flush_thread_cache();
+        }
+        match step {
             CompactionStep::Idle => shared.sleep_idle(compactor.log.has_entries()),
             CompactionStep::Waiting => {
                 compactor.is_far_behind = false;

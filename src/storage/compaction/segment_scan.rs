@@ -308,7 +308,7 @@ impl SegmentScan {
     /// Checks a run of one vnode's frames under its lock and moves the live ones. Returns the bytes
     /// moved.
     fn process_run(&mut self, store: &Store, log: &Log) -> Result<usize, SegmentScanError> {
-        let is_tight = self.is_tight(log);
+        let must_check_space = self.must_check_space(log);
         let SegmentScan { lane, batch, scan, segment, force_locked, .. } = self;
         let (vnode, run) = batch.next_run();
         let (mut checked, mut moved, mut too_large, mut long) = (0, 0, None, None);
@@ -327,14 +327,14 @@ impl SegmentScan {
                 let payload = scan.payload(offset, len);
                 let frame = KeyFrame::of(kind, position, payload, |_| hash);
                 if let Some(frame) = frame.filter(|frame| keys.is_live(frame)) {
-                    let large_size = || Some(keys.find(hash, frame.key)?.large_ref()?.size());
-                    has_space =
-                        !is_tight || log.has_space_for_copy(*lane, large_size().unwrap_or(len));
+                    let block = keys.find(hash, frame.key);
+                    let size = block.and_then(|it| it.large_ref()).map_or(len, |it| it.size());
+                    has_space = !must_check_space || log.has_space_for_copy(*lane, size);
                     if !has_space {
                         break;
                     }
-                    if !*force_locked && keys.find(hash, frame.key).is_some_and(needs_off_lock_move)
-                    {
+                    store.record_copy(size);
+                    if !*force_locked && block.is_some_and(needs_off_lock_move) {
                         long = Some(frame.key.to_vec());
                         break;
                     }
@@ -416,12 +416,12 @@ impl SegmentScan {
     }
 
     /// Whether each copy must be checked against the space that is left.
-    fn is_tight(&self, log: &Log) -> bool {
+    fn must_check_space(&self, log: &Log) -> bool {
         self.is_group || log.lacks_space()
     }
 
     fn has_space_for_step(&self, log: &Log) -> bool {
-        !self.is_tight(log) || log.has_space_for_copy(self.lane, 2 * UNWRITTEN_MAX)
+        !self.must_check_space(log) || log.has_space_for_copy(self.lane, 2 * UNWRITTEN_MAX)
     }
 
     /// Whether the moved frames must be written before more are moved.

@@ -23,8 +23,7 @@ impl Log {
         let lane = self.lane_of(vnode);
         // The frame may begin a segment, and the one after it the next.
         let needed = || size + lane.bytes_pending() + u64::from(lane.next_size());
-        size <= u64::from(lane.next_size() / 2)
-            || self.disk().space(self.dir()).map_or(true, |space| space.free >= needed())
+        size <= u64::from(lane.next_size() / 2) || self.free_space() >= needed()
     }
 
     /// Appends a frame to its vnode's lane, where it is buffered until written. The caller holds

@@ -38,6 +38,7 @@ use super::buffer::{BufferedRun, LaneBuffer, TxnFrames};
 use super::compaction_policy;
 use super::disk::{Disk, DiskFile, is_disk_full, reason};
 use super::frame::{self, FrameKind};
+use super::parity::ParityWriter;
 use super::position::{LogPosition, pack_position, unpack_position};
 use super::prewrite::PrewrittenFrame;
 use super::segment::{self, SEGMENT_HEADER_SIZE, SegmentHeader};
@@ -263,6 +264,7 @@ pub(super) struct Lane {
     /// The directory has an entry that is not durable yet.
     pub(super) is_dir_dirty: AtomicBool,
     pub(super) buffer: Mutex<LaneBuffer>,
+    pub(super) parity: Mutex<ParityWriter>,
     writer: Mutex<LaneWriter>,
     next: Mutex<NextSegment>,
     /// Target size of the next segments.
@@ -291,6 +293,7 @@ impl Lane {
             bounds,
             is_dir_dirty: AtomicBool::new(false),
             buffer: Mutex::default(),
+            parity: Mutex::default(),
             writer: Mutex::default(),
             next: Mutex::default(),
             wanted_size: AtomicU32::new(0),

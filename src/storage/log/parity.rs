@@ -1,6 +1,6 @@
 //! Parity files, with which a log repairs its own bad blocks.
 //!
-//! A single node has no other copy. The log of a `linear` group is used whole or not at all, so one
+//! A vnode with one replica has no other copy. The log of a `linear` group is used whole or not at all, so one
 //! flipped bit on each replica would leave the group without any.
 //!
 //! ```text
@@ -14,14 +14,15 @@
 //! ```
 //!
 //! Invariant: a repair is written only if all frames then pass their checksums. So a parity file that
-//! is missing, stale or damaged does no harm, and none is ever synced.
+//! is missing, stale or damaged does no harm, and none is ever synced. The scrub has it
+//! written again.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use super::disk::{Disk, DiskFile, FileMode, if_exists};
+use super::disk::{Disk, DiskFile, FileMode, if_exists, remove_if_exists};
 use super::scan::{FrameScanner, LaneIdentity, ScanItem};
 use super::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name, segment_number};
 use super::{Log, LogLayout};
@@ -41,10 +42,13 @@ pub(crate) fn parity_file_name(number: u32) -> String {
 
 /// Adds `bytes` to the start of `parity`.
 pub(crate) fn xor(parity: &mut [u8], bytes: &[u8]) {
-    let ((words, rest), (others, other_rest)) =
-        (parity[..bytes.len()].as_chunks_mut(), bytes.as_chunks());
-    for (word, other) in words.iter_mut().zip(others) {
-        *word = (u128::from_ne_bytes(*word) ^ u128::from_ne_bytes(*other)).to_ne_bytes();
+    // Blocks of a fixed size become vector instructions.
+    let ((blocks, rest), (others, other_rest)) =
+        (parity[..bytes.len()].as_chunks_mut::<128>(), bytes.as_chunks::<128>());
+    for (block, other) in blocks.iter_mut().zip(others) {
+        for (word, other) in block.as_chunks_mut().0.iter_mut().zip(other.as_chunks().0) {
+            *word = (u64::from_ne_bytes(*word) ^ u64::from_ne_bytes(*other)).to_ne_bytes();
+        }
     }
     rest.iter_mut().zip(other_rest).for_each(|(byte, other)| *byte ^= other);
 }
@@ -96,23 +100,22 @@ fn read_padded(file: &dyn DiskFile, offset: u64, len: u64) -> io::Result<Vec<u8>
 
 /// Keeps the parity files of one lane up to date.
 #[derive(Debug, Default)]
-pub(crate) struct ParityWriter {
+pub(super) struct ParityWriter {
     /// The first segment that may have bytes without parity, and its length at the last step.
     reached: (u32, u64),
+    /// For a window and a part of the segment. It is kept while the lane grows, to spare zeroing it.
+    buffer: Vec<u8>,
 }
 
 impl ParityWriter {
-    /// Covers some more bytes. Returns whether many may be left.
-    ///
-    /// # Errors
-    /// The disk fails. That segment may stay without a valid parity file.
-    pub(crate) fn step(&mut self, log: &Log, lane: usize) -> io::Result<bool> {
+    fn step(&mut self, log: &Log, lane: usize) -> io::Result<bool> {
         let segments = log.begun_segments(lane);
         let Some(next) = segments.iter().find(|it| (it.number, it.len) > self.reached) else {
+            self.buffer = Vec::new();
             return Ok(false);
         };
         self.reached = (next.number, next.len);
-        let path = log.dir().join(lane_dir(lane as u16)).join(parity_file_name(next.number));
+        let path = log.parity_path(lane, next.number);
         let parity = log.disk().open_or_create(&path, FileMode::Normal)?;
         let head = match ParityHead::read(&*parity)? {
             Some(head) if (1..=next.len).contains(&head.covered) => head,
@@ -122,26 +125,44 @@ impl ParityWriter {
         let end =
             next.len.min(from + STEP_SIZE).min((from + 1).next_multiple_of(head.group_size()));
         if end > from {
-            let mut bytes = vec![0; (end - from) as usize];
-            log.read_range(lane, next.number, from, &mut bytes)?;
-            add_bytes(&*parity, head, &bytes)?;
+            let read =
+                |offset, part: &mut [u8]| log.read_range(lane, next.number, offset, part).map(drop);
+            self.add_bytes(&*parity, head, end, &read)?;
         }
         self.reached.1 = end;
         Ok(end < next.len || segments.last() != Some(next))
     }
-}
 
-/// Adds the next bytes of a segment, which share a window.
-fn add_bytes(parity: &dyn DiskFile, head: ParityHead, bytes: &[u8]) -> io::Result<()> {
-    let (skipped, len) = (head.covered % head.window, bytes.len() as u64);
-    let (first, rest) = bytes.split_at(len.min(head.window - skipped) as usize);
-    let touched = if rest.is_empty() { skipped..skipped + len } else { 0..head.window };
-    let start = head.parity_offset(head.covered - skipped) + touched.start;
-    let mut window = read_padded(parity, start, touched.end - touched.start)?;
-    xor(&mut window[(skipped - touched.start) as usize..], first);
-    rest.chunks(head.window as usize).for_each(|part| xor(&mut window, part));
-    parity.write_at(start, &window)?;
-    ParityHead { covered: head.covered + len, ..head }.write(parity)
+    /// Adds the bytes of a segment up to `end`, which share a window.
+    fn add_bytes(
+        &mut self,
+        parity: &dyn DiskFile,
+        head: ParityHead,
+        end: u64,
+        read: &dyn Fn(u64, &mut [u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (skipped, len) = (head.covered % head.window, end - head.covered);
+        let touched =
+            if skipped + len <= head.window { skipped..skipped + len } else { 0..head.window };
+        let (start, size) = (
+            head.parity_offset(head.covered - skipped) + touched.start,
+            (touched.end - touched.start) as usize,
+        );
+        self.buffer.resize(self.buffer.len().max(2 * size), 0);
+        let (window, part) = self.buffer.split_at_mut(size);
+        let stored = parity.read_at(start, window)?;
+        window[stored..].fill(0);
+        let mut offset = head.covered;
+        while offset < end {
+            let next = end.min((offset + 1).next_multiple_of(head.window));
+            let part = &mut part[..(next - offset) as usize];
+            read(offset, part)?;
+            xor(&mut window[(offset % head.window - touched.start) as usize..], part);
+            offset = next;
+        }
+        parity.write_at(start, window)?;
+        ParityHead { covered: end, ..head }.write(parity)
+    }
 }
 
 /// Repairs the segments of a closed log of one lane as far as their parity files allow, and returns
@@ -159,13 +180,78 @@ pub fn repair_log(disk: &dyn Disk, dir: &Path, layout: LogLayout) -> io::Result<
     Ok(repaired)
 }
 
+/// The outcome of [`Log::verify_parity`].
+pub(crate) enum ParityCheck {
+    /// It is right up to this offset, where the check continues.
+    Intact(u64),
+    /// It covers no more. If it should, it is extended soon.
+    End,
+    /// It was wrong, and is written again soon.
+    Damaged,
+}
+
 impl Log {
+    fn parity_path(&self, lane: usize, number: u32) -> PathBuf {
+        self.core.lanes[lane].dir.join(parity_file_name(number))
+    }
+
+    /// Covers some more bytes of a lane. Returns whether many may be left.
+    ///
+    /// # Errors
+    /// The disk fails. That segment may stay without a valid parity file until the next scrub.
+    pub(crate) fn extend_parity(&self, lane: usize) -> io::Result<bool> {
+        self.core.lanes[lane].parity.lock().step(self, lane)
+    }
+
+    /// Compares one window with the bytes of an intact segment from `offset` on, which is 0 or what
+    /// the last call has returned. Reads past the page cache.
+    ///
+    /// # Errors
+    /// The segment has been removed (`NotFound`), or the disk has failed.
+    pub(crate) fn verify_parity(
+        &self,
+        (lane, number): (usize, u32),
+        offset: u64,
+    ) -> io::Result<ParityCheck> {
+        let (mut writer, path) =
+            (self.core.lanes[lane].parity.lock(), self.parity_path(lane, number));
+        let parity = if_exists(self.disk().open(&path))?;
+        let head = parity.as_deref().map(ParityHead::read).transpose()?.flatten();
+        let check = match parity.as_deref().zip(head) {
+            Some((_, head)) if head.covered <= offset => ParityCheck::End,
+            Some((parity, head)) => {
+                let end = head.covered.min(offset + head.group_size());
+                let mut window = vec![0; head.window as usize];
+                parity.read_uncached(head.parity_offset(offset), &mut window)?;
+                let (mut bytes, mut is_whole) = (Vec::new(), true);
+                for start in (offset..end).step_by(head.window as usize) {
+                    bytes.resize(head.window.min(end - start) as usize, 0);
+                    is_whole &= self.read_uncached(lane, number, start, &mut bytes)? == bytes.len();
+                    xor(&mut window, &bytes);
+                }
+                let is_intact = is_whole && window.iter().all(|&byte| byte == 0);
+                if is_intact { ParityCheck::Intact(end) } else { ParityCheck::Damaged }
+            }
+            None if parity.as_ref().is_some_and(|it| it.len().is_ok_and(|len| len > 0)) => {
+                ParityCheck::Damaged
+            }
+            None => ParityCheck::End,
+        };
+        if let ParityCheck::Damaged = check {
+            remove_if_exists(&**self.disk(), &path)?;
+        }
+        if !matches!(check, ParityCheck::Intact(_)) {
+            writer.reached = writer.reached.min((number, 0));
+        }
+        Ok(check)
+    }
+
     /// Extends the parity of the newest segments over what [`Log::close`] has appended. It is optional,
     /// so a failure is ignored. A group's log is left out, because its next load truncates that.
     pub fn cover_end(&self) {
         for lane in (0..self.lanes()).filter(|_| !self.has_entries()) {
             let newest = self.begun_segments(lane).last().map_or(0, |it| it.number);
-            let mut writer = ParityWriter { reached: (newest, 0) };
+            let mut writer = ParityWriter { reached: (newest, 0), buffer: Vec::new() };
             while writer.step(self, lane).unwrap_or(false) {}
         }
     }
@@ -366,8 +452,16 @@ mod tests {
         let (disk, path) = (SimDisk::default(), Path::new("/file"));
         let file = disk.create(path).unwrap();
         let head = ParityHead::new(64 << 20);
-        add_bytes(&*file, head, &[1, 2, 4]).unwrap();
-        add_bytes(&*file, ParityHead { covered: head.window + 1, ..head }, &[3]).unwrap();
+        let add = |covered: u64, bytes: &[u8]| {
+            let read = |_, part: &mut [u8]| {
+                part.copy_from_slice(bytes);
+                Ok(())
+            };
+            let (head, end) = (ParityHead { covered, ..head }, covered + bytes.len() as u64);
+            ParityWriter::default().add_bytes(&*file, head, end, &read).unwrap();
+        };
+        add(0, &[1, 2, 4]);
+        add(head.window + 1, &[3]);
         assert_eq!(disk.bytes(path).unwrap(), [2, 0, 2, 0, 0, 0, 2, 0, 1, 1, 4]);
         assert_eq!([(4 << 20) - 1, 4 << 20].map(|it| head.parity_offset(it)), [131_079, 131_080]);
         assert_eq!([1, 1 << 20].map(|size| ParityHead::new(size).window), [4 << 10, 32 << 10]);

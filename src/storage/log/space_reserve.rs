@@ -43,7 +43,7 @@ const COPIES_DIVISOR: u32 = 8;
 const FLUSHES_DIVISOR: u32 = 32;
 
 /// The largest transaction, and what other writes may take until the disk is measured again.
-const TIGHT_FREE_MAX: u64 = PEER_FRAME_SIZE_MAX as u64 + (256 << 20);
+pub const TIGHT_FREE_MAX: u64 = PEER_FRAME_SIZE_MAX as u64 + (256 << 20);
 const TIGHT_AGE_MS_MAX: u64 = 10;
 
 fn reserve(space: DiskSpace, log_bytes: u64) -> u64 {
@@ -68,6 +68,8 @@ pub(super) struct SpaceState {
     /// 0 if it is not known.
     disk_size: AtomicU64,
     free: AtomicU64,
+    /// The free bytes of the replicas that its writes need; 0 if that is no limit.
+    replica_free: AtomicU64,
     /// Whether the largest transaction might not fit, and when that was measured.
     is_tight: AtomicBool,
     tight_at_ms: AtomicU64,
@@ -117,11 +119,22 @@ impl Log {
         self.space().segment_size_max(self.layout.lanes)
     }
 
-    fn free_space(&self) -> u64 {
+    /// Records how many bytes are free on enough other replicas to acknowledge a write.
+    pub fn record_replica_space(&self, free: u64) {
+        self.space().replica_free.store(free.max(1), Relaxed);
+    }
+
+    /// Whether they can take a frame of `size` bytes, and then begin a segment.
+    pub(crate) fn has_replica_space_for(&self, size: u64) -> bool {
+        let free = self.space().replica_free.load(Relaxed);
+        free == 0 || size <= free - free / LOG_DIVISOR
+    }
+
+    pub(super) fn free_space(&self) -> u64 {
         self.disk().space(self.dir()).map_or(u64::MAX, |space| space.free)
     }
 
-    /// Whether the disk might not take the largest transaction.
+    /// Whether the disks might not take the largest transaction.
     #[inline]
     pub fn is_tight(&self, now: UnixMs) -> bool {
         if now.0.abs_diff(self.space().tight_at_ms.load(Relaxed)) >= TIGHT_AGE_MS_MAX {
@@ -132,7 +145,9 @@ impl Log {
 
     #[cold]
     fn measure_tightness(&self, now: UnixMs) {
-        self.space().is_tight.store(self.free_space() < TIGHT_FREE_MAX, Relaxed);
+        let is_tight =
+            self.free_space() < TIGHT_FREE_MAX || !self.has_replica_space_for(TIGHT_FREE_MAX);
+        self.space().is_tight.store(is_tight, Relaxed);
         self.space().tight_at_ms.store(now.0, Relaxed);
     }
 

@@ -2,21 +2,25 @@
 //!
 //! ```text
 //!  find_mut ─┐                        ┌─► backups copy the old state
-//!  insert  ──┼─► the vnode's observer ┤
-//!  unlink  ──┤                        └─► a transaction's undo log keeps the old block
-//!  clear   ──┘
+//!  insert  ──┤                        ├─► a transaction's undo log keeps the old block
+//!  unlink  ──┼─► the vnode's observer ┼─► WATCH learns that a missing key has got a value
+//!  clear   ──┤                        └─► listeners, such as blocked clients, get the names
+//!  expiry  ──┘
 //! ```
 //!
 //! Spilling, loading, compaction and defragmentation move a value without changing it. They use
 //! `find_to_move`, which reports nothing.
 
+use kvorum_base::id::VnodeId;
 use kvorum_base::unlikely;
 
 use super::block::Block;
+use super::change_listener::Listeners;
 use super::overflow::recall::recall;
 use super::point_in_time::VnodeScans;
 use super::table::TableMut;
 use super::undo_log::UndoLog;
+use super::watched_absence::AbsenceTickets;
 use super::{Store, VnodeState};
 
 /// Those that follow the changes of one vnode.
@@ -24,6 +28,8 @@ use super::{Store, VnodeState};
 pub(super) struct Subscribers {
     pub(super) scans: VnodeScans,
     pub(super) undo: Option<UndoLog>,
+    pub(super) absences: AbsenceTickets,
+    pub(super) listeners: Listeners,
 }
 
 impl Subscribers {
@@ -31,18 +37,36 @@ impl Subscribers {
     fn before_change(&mut self, hash: u64, block: &Block) {
         self.scans.before_change(hash, block);
         self.undo.iter_mut().for_each(|undo| undo.record_stored(hash, block));
+        self.listeners.record(block.key());
     }
 
     #[cold]
     pub(super) fn on_inserted(&mut self, hash: u64, key: &[u8]) {
         self.scans.on_inserted(hash, key);
         self.undo.iter_mut().for_each(|undo| undo.record_missing(hash, key));
+        self.listeners.record(key);
+    }
+
+    /// A change has left the key with a new value.
+    #[cold]
+    pub(super) fn on_new_value(&mut self, hash: u64) {
+        if let Some(ticket) = self.absences.revoke(hash) {
+            self.undo.iter_mut().for_each(|undo| undo.record_ticket(hash, ticket));
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.scans.is_empty()
+            && self.undo.is_none()
+            && self.absences.is_empty()
+            && self.listeners.is_empty()
     }
 
     #[cold]
     pub(super) fn on_removed(&mut self, hash: u64, block: &Block) {
         self.scans.on_removed(hash, block);
         self.undo.iter_mut().for_each(|undo| undo.record_stored(hash, block));
+        self.listeners.record(block.key());
     }
 }
 
@@ -60,8 +84,27 @@ impl ChangeObserver {
     /// Adds, removes or updates subscribers.
     pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut Subscribers) -> T) -> T {
         let result = change(self.0.get_or_insert_default());
-        self.0.take_if(|all| all.scans.is_empty() && all.undo.is_none());
+        self.0.take_if(|all| all.is_empty());
         result
+    }
+
+    /// The subscribers, for reading.
+    #[inline(always)]
+    pub(super) fn get(&self) -> Option<&Subscribers> {
+        self.0.as_deref()
+    }
+
+    /// Call before a writer releases the lock of `vnode`.
+    #[inline(always)]
+    pub(super) fn before_unlock(&mut self, vnode: VnodeId) {
+        if unlikely!(self.0.is_some()) {
+            self.deliver(vnode);
+        }
+    }
+
+    #[cold]
+    fn deliver(&mut self, vnode: VnodeId) {
+        self.update(|all| all.listeners.deliver(vnode));
     }
 }
 

@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
+use super::disk_space::LoggedSize;
 use super::overflow::fetch::{fetch_key, fetch_locked, read_blocking, read_cached};
 use super::overflow::recall::recall;
 use crate::log::frame::HEADER_SIZE;
@@ -220,6 +221,12 @@ impl VnodeRead<'_> {
     pub fn known_cold_size(&self, key: &[u8]) -> Option<usize> {
         fetch_locked(self.table, (self.seed.hash_key(key), key), &read_cached).ok()?;
         self.cold_size(key)
+    }
+
+    /// [`Self::logged_size`], but `None` instead of waiting for the disk.
+    pub fn known_logged_size(&self, key: &[u8]) -> Option<LoggedSize> {
+        fetch_locked(self.table, (self.seed.hash_key(key), key), &read_cached).ok()?;
+        self.logged_size(key)
     }
 
     fn cold_record(&self, key: &[u8]) -> Option<ColdRecord> {

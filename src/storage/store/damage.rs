@@ -91,9 +91,13 @@ impl DamageLog {
 
     /// Records that the key file of a segment, which has this name, is damaged.
     pub(crate) fn record_key_file(&self, lane: usize, number: u32, name: &str) {
-        let mut state = self.state.lock();
-        state.key_files.insert((lane, number));
-        state.unreported.insert(path_in_log(lane, name));
+        self.state.lock().key_files.insert((lane, number));
+        self.record_replaced(lane, name);
+    }
+
+    /// Records that a lane's file of this name was damaged, and is derived from its segment again.
+    pub(crate) fn record_replaced(&self, lane: usize, name: &str) {
+        self.state.lock().unreported.insert(path_in_log(lane, name));
         self.wake_repairer();
     }
 

@@ -126,7 +126,7 @@ impl VnodeWrite<'_> {
     fn store_compressed(&mut self, hash: u64, key: &[u8], dot: Dot, packed: PackedBuf) {
         let large = self.find(hash, key).and_then(|block| block.large_ref());
         if large.is_none_or(Entry::has_large_collection)
-            || !self.has_space_for(packed.as_packed().bytes.len())
+            || !self.store.has_own_space_for(self.journal.vnode, packed.as_packed().bytes.len())
         {
             return;
         }

@@ -1,6 +1,8 @@
 //! Checks before a large write that the disk has space for it. A frame that cannot be written holds
 //! up all later writes.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use kvorum_base::id::VnodeId;
 use kvorum_value::entry::Entry;
 use kvorum_value::mutation::Mutation;
@@ -15,12 +17,49 @@ use super::{Store, VnodeLog};
 /// A write up to this size relies on the preallocated segment.
 pub const UNCHECKED_SIZE_MAX: usize = 64 << 10;
 
+/// Space is kept for a copy of a key that takes up to this part of the disk. For a larger one, that
+/// would cost more than deleting all others could free.
+const COPIED_KEY_DIVISOR: u64 = 3;
+
 impl Store {
-    /// Whether the disk can take a write of `size` bytes to `vnode`.
+    /// Whether the disks of this node, and of the replicas that it needs, can take a write of `size`
+    /// bytes to `vnode`.
     #[inline]
     pub fn has_space_for(&self, vnode: VnodeId, size: usize) -> bool {
         size <= UNCHECKED_SIZE_MAX
+            || self.log().is_none_or(|log| {
+                log.has_replica_space_for(size as u64) && log.has_space_for(vnode, size as u64)
+            })
+    }
+
+    /// Whether this node's disk can take a copy of a stored value.
+    pub(super) fn has_own_space_for(&self, vnode: VnodeId, size: usize) -> bool {
+        size <= UNCHECKED_SIZE_MAX
             || self.log().is_none_or(|log| log.has_space_for(vnode, size as u64))
+    }
+
+    /// The space that compaction needs to move the largest key, where the logs may take `capacity`
+    /// bytes. Until it has, it can remove no later segment.
+    pub fn compaction_headroom(&self, capacity: u64) -> u64 {
+        let sizes = self.vnodes.iter().map(|state| {
+            let mut state = self.lock(state);
+            state.key_size_max = state.key_size_max.min(state.stored);
+            state.key_size_max as u64
+        });
+        let largest = sizes.filter(|&size| size <= capacity / COPIED_KEY_DIVISOR).max();
+        largest.unwrap_or(0).saturating_sub(self.copied_bytes.load(Relaxed))
+    }
+
+    /// Records that compaction uses `size` bytes of that space for a key.
+    pub(crate) fn record_copy(&self, size: usize) {
+        if size > UNCHECKED_SIZE_MAX {
+            self.copied_bytes.fetch_max(size as u64, Relaxed);
+        }
+    }
+
+    /// Records that compaction has removed a segment of `size` bytes.
+    pub(crate) fn record_removal(&self, size: u64) {
+        self.copied_bytes.store(self.copied_bytes.load(Relaxed).saturating_sub(size), Relaxed);
     }
 
     /// By how much deletes and compaction may enlarge the page file. The keys that they recall leave

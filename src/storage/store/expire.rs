@@ -89,8 +89,10 @@ impl VnodeWrite<'_> {
     /// Keys that the GC watermark can drop are left to it. The caller must
     /// [expire](Self::expire_key) or [defer](Self::defer_expiry) each returned key.
     pub fn take_expired(&mut self, due: UnixMs, limit: usize) -> Vec<Vec<u8>> {
-        // The next watermark comes later than that, so such keys need no further check before it.
-        self.take_expiring(due, limit, SLICE_MS.get(), |_, _| ())
+        // The next watermark comes later than that, so such keys need no further check before it,
+        // unless a listener must learn of their expiry.
+        let has_listener = self.vnode.observer.get().is_some_and(|all| !all.listeners.is_empty());
+        self.take_expiring(due, limit, if has_listener { 0 } else { SLICE_MS.get() }, |_, _| ())
     }
 
     /// Like `take_expired`, and calls `on_expired` with each fully expired key and its expiry time.
@@ -151,6 +153,9 @@ impl VnodeWrite<'_> {
         let precedes_write = at <= last_written(block).ms();
         let lookahead_ms = if precedes_write { WATERMARK_TIMEOUT_MS } else { lookahead_ms };
         let whole = whole_expiry(block).filter(|end| end.0 <= now.0 + lookahead_ms);
+        if let Some(subscribers) = self.vnode.observer.active().filter(|_| at <= now) {
+            subscribers.listeners.record(block.key());
+        }
         if let Some(end) = whole.filter(|_| at <= now) {
             on_expired(block.key(), end);
         }

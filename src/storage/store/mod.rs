@@ -5,6 +5,7 @@
 //! interface only takes closures.
 //!
 //! ```text
+//! vnode_state         a vnode's clock, Merkle tree, counters and indexes
 //! vnode_read          reads under a vnode's lock
 //! vnode_write         writes under a vnode's lock
 //! entry_change        changing an entry where it is stored
@@ -20,6 +21,7 @@
 //! state_parts         the same in parts, for very large ones
 //! dependent_write     patches of long strings, and range removals
 //! txn                 atomic changes to several keys and vnodes
+//! change_observer     the one place that sees each change of a key
 //! point_in_time       reading all keys as they were at one instant
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
@@ -44,6 +46,7 @@
 mod access_table;
 pub(super) mod accounting;
 pub(super) mod block;
+pub mod change_listener;
 mod change_observer;
 pub mod cold_read;
 mod compressed_pages;
@@ -91,13 +94,13 @@ mod unreported_reads;
 mod vnode_log;
 pub mod vnode_read;
 pub mod vnode_set;
+mod vnode_state;
 pub mod vnode_write;
 mod watched_absence;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 use std::ptr;
@@ -106,9 +109,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 
 use smallvec::{SmallVec, smallvec};
 
-use kvorum_anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
-use kvorum_base::branch_hint::cold_path;
-use kvorum_base::hash::{Digest, HashSeed, PrehashedMap};
+use kvorum_base::hash::HashSeed;
 use kvorum_base::id::VnodeId;
 use kvorum_base::id::{Actor, NodeId};
 use kvorum_base::prefetch::prefetch;
@@ -119,27 +120,18 @@ use kvorum_ring::slot::vnode_capacity;
 use kvorum_runtime::lock::Mutex;
 use kvorum_value::context_token::TokenSigner;
 use kvorum_value::paging::PageStore;
-use kvorum_value::plain_string::PlainString;
-use kvorum_value::record::plain_size;
 use kvorum_value::view::ColdMisses;
 
 use super::log::Log;
 use super::log::position::LogPosition;
 
-use accounting::BlockStats;
 use block::{Block, Generation};
-use change_observer::ChangeObserver;
-use compressed_pages::{CompressedPages, LongValues};
-use concurrent_rewrite::ConcurrentRewrite;
+use compressed_pages::CompressedPages;
 use eviction::EvictionState;
-use expiry_index::ExpiryIndex;
-use flush_marker::{FlushMarkers, FlushSummary};
 use footprint::Footprint;
-use gc_watermark::{SLICE_MS, VnodeGc};
 use key_counts::KeyCounts;
 use lazy_free::LazyFreeQueue;
-use overflow::due_keys::DueKeys;
-use overflow::{OverflowSize, OverflowTotals};
+use overflow::OverflowTotals;
 use page_file::PageFile;
 use spill::SpillState;
 use state_parts::PartStates;
@@ -149,8 +141,8 @@ use table::{
 use unreported_reads::UnreportedReads;
 use vnode_log::VnodeLog;
 use vnode_read::VnodeRead;
+pub(super) use vnode_state::VnodeState;
 use vnode_write::VnodeWrite;
-use watched_absence::AbsenceTickets;
 
 /// Approximate minimum memory per key: its block and its table slot.
 const KEY_FOOTPRINT_MIN: u64 = 32;
@@ -203,6 +195,10 @@ pub struct Store {
     actor: AtomicU32,
     /// The timestamp of the last fork.
     forked_at: AtomicU64,
+    /// The vnodes of which this node is the only replica.
+    unreplicated_vnodes: AtomicU32,
+    /// The bytes of a large key's old frames, which compaction has copied and not yet removed.
+    copied_bytes: AtomicU64,
     /// Whether the log is being replayed, so that nothing can be appended yet.
     replaying: AtomicBool,
 
@@ -235,248 +231,6 @@ impl<T> Deref for CacheAligned<T> {
 
     fn deref(&self) -> &T {
         &self.0
-    }
-}
-
-/// A vnode's metadata and counters. They change together with its keys, under the shard's lock.
-#[derive(Debug, Default)]
-pub(super) struct VnodeState {
-    pub(super) hlc: Hlc,
-    tree: MerkleTree,
-    /// Merkle tree buckets that must be recomputed before use. A single node has no peer to compare
-    /// with, so it defers the updates.
-    stale: BucketSet,
-    pub(super) is_only_replica: bool,
-    /// Whether replay may have dropped keys that existed when the log was written.
-    pub(super) may_lack_base: bool,
-    /// Whether frames are missing from its replayed log.
-    pub(super) lacks_frames: bool,
-    /// From this stripe on, a replay has deferred frames, which an appended state would supersede.
-    first_deferred_stripe: Option<u8>,
-    /// Keys that expire or have expiring fields, by time.
-    expiry_index: ExpiryIndex,
-    /// The GC watermark and the keys waiting for it.
-    gc: VnodeGc,
-    /// The vnode's flush markers.
-    flush_markers: FlushMarkers,
-    /// What a flush needs to know about the keys.
-    flush_summary: FlushSummary,
-    /// On a fallback replica: the time up to which this node may have handed off and dropped its
-    /// own writes.
-    forgotten_up_to: Option<Hlc>,
-    /// Changes to a key whose State frame is being built off-lock.
-    concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
-    observer: ChangeObserver,
-    /// The missing keys that clients watch.
-    absence_tickets: Option<Box<AbsenceTickets>>,
-    /// The hashes of the keys whose strings were patched, and are not compressed yet.
-    patched_strings: PrehashedMap<()>,
-    long_values: LongValues,
-    /// Position of the last clear of all keys. All earlier frames are dead.
-    pub(super) cleared_at: LogPosition,
-    /// The generation that new frames belong to.
-    generation: Generation,
-    /// Number of blocks, kept here so that counting does not wait for a long holder of the table's
-    /// lock.
-    key_count: usize,
-    /// Those of them that are in the overflow.
-    overflow: OverflowSize,
-    due_keys: DueKeys,
-    /// Memory footprint of the resident blocks, and of the overflow's index.
-    blocks: Footprint,
-    live: usize,
-    expiring: usize,
-    with_expiring_fields: usize,
-    /// Key counts of the databases other than the first.
-    other_databases: BTreeMap<Database, KeyCounts>,
-    cold: usize,
-    stored: usize,
-    /// The table's size in bytes, as included in the store's total.
-    pub(super) table_bytes: usize,
-    /// The bucket that the CLOCK hand of `cooling` points at.
-    clock_hand: usize,
-    /// Buckets that the hand has passed since it last found work.
-    idle_buckets: usize,
-}
-
-impl VnodeState {
-    /// Replaces `old` by `new` in the Merkle tree, counters and indexes.
-    fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats, now: UnixMs) {
-        // A stale bucket will be summed again, so its cache line need not be touched.
-        if !self.stale.contains(bucket_of(hash)) {
-            self.tree.replace(hash, old.digest, new.digest);
-        }
-        self.live = self.live + usize::from(new.live) - usize::from(old.live);
-        self.expiring = self.expiring + usize::from(new.expire_at.is_some())
-            - usize::from(old.expire_at.is_some());
-        self.with_expiring_fields = self.with_expiring_fields
-            + usize::from(new.field_expiry.is_some())
-            - usize::from(old.field_expiry.is_some());
-        if unlikely!(old.database != Database::FIRST || new.database != Database::FIRST) {
-            self.count_in_database(hash, old, false);
-            self.count_in_database(hash, new, true);
-        }
-        self.flush_summary.record(new);
-        self.cold = self.cold + usize::from(new.cold) - usize::from(old.cold);
-        self.stored = self.stored + new.stored - old.stored;
-        self.long_values.on_resized(hash, old.stored, new.stored);
-        self.track_expiry(hash, old.first_expiry(), new.first_expiry(), now);
-        if unlikely!(self.absence_tickets.is_some())
-            && let Some(tickets) = &mut self.absence_tickets
-            && new.live
-            && new.digest != old.digest
-        {
-            tickets.revoke(hash);
-        }
-        if unlikely!(new.has_history) {
-            self.gc.record_tombstone(hash, self.hlc);
-        }
-        self.idle_buckets = 0;
-    }
-
-    /// The same for a plain string that is overwritten in place by one of equal length.
-    #[inline]
-    fn reaccount_value(
-        &mut self,
-        store: &Store,
-        (hash, key): (u64, &[u8]),
-        old: &PlainString<'_>,
-        new: &PlainString<'_>,
-        now: UnixMs,
-    ) {
-        let (seed, len) = (store.seed, new.value.bytes.len());
-        if old.expire_at.is_some() != new.expire_at.is_some()
-            || self.absence_tickets.is_some()
-            || Database::of(key) != Database::FIRST
-        {
-            cold_path();
-            let stats_of = |plain| BlockStats::of_value(seed, hash, key, plain, len);
-            return self.reaccount(hash, &stats_of(old), &stats_of(new), now);
-        }
-        // Fast path: no counter changes.
-        self.track_expiry(hash, old.expire_at, new.expire_at, now);
-        if store.is_single_node() {
-            self.stale.insert(bucket_of(hash));
-        } else {
-            self.tree.replace(hash, old.digest(seed, hash), new.digest(seed, hash));
-        }
-        self.resize_stored(plain_size(0, old, len), plain_size(0, new, len));
-        self.idle_buckets = 0;
-        self.flush_summary.record_dot(new.dot);
-    }
-
-    /// Adds a key to its database's counters, or removes it.
-    #[cold]
-    fn count_in_database(&mut self, hash: u64, stats: &BlockStats, is_added: bool) {
-        self.flush_summary.count(hash, stats.database, is_added);
-        let key = KeyCounts {
-            live: stats.live.into(),
-            expiring: stats.expire_at.is_some().into(),
-            with_expiring_fields: stats.field_expiry.is_some().into(),
-        };
-        if stats.database == Database::FIRST || key == KeyCounts::default() {
-            return;
-        }
-        let keys = self.other_databases.entry(stats.database).or_default();
-        *keys = if is_added { keys.plus(key) } else { keys.minus(key) };
-        if *keys == KeyCounts::default() {
-            self.other_databases.remove(&stats.database);
-        }
-    }
-
-    /// Key counts of the first database.
-    fn first_database(&self) -> KeyCounts {
-        let VnodeState { live, expiring, with_expiring_fields, .. } = *self;
-        let all = KeyCounts { live, expiring, with_expiring_fields };
-        self.other_databases.values().copied().fold(all, KeyCounts::minus)
-    }
-
-    fn live_in(&self, database: Database) -> usize {
-        match database {
-            Database::FIRST => self.first_database().live,
-            _ => self.other_databases.get(&database).map_or(0, |keys| keys.live),
-        }
-    }
-
-    /// Indexes the expiry of a key, or of the first field of its hash. Extending a TTL is free: the
-    /// key is checked at its old expiry time. A key that has expired or is about to may have been
-    /// handed to the GC watermark, so it is indexed again.
-    fn track_expiry(&mut self, hash: u64, old: Option<UnixMs>, new: Option<UnixMs>, now: UnixMs) {
-        if let Some(at) = new
-            && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS.get())
-        {
-            self.expiry_index.add(hash, at, self.hlc.ms());
-            self.expiry_index.bound(self.key_count - self.overflow.keys, self.hlc.ms());
-        }
-    }
-
-    /// Marks a key's Merkle bucket as stale, which spares a single node the hashing. Returns a
-    /// placeholder digest that differs from one `last_write` to the next.
-    #[inline]
-    fn defer_digest(&mut self, hash: u64, last_write: Hlc) -> Digest {
-        self.stale.insert(bucket_of(hash));
-        Digest(last_write.0.into())
-    }
-
-    /// Records that a key became cold or hot, with no other change.
-    fn record_tier_change(&mut self, cold: bool) {
-        self.cold = if cold { self.cold + 1 } else { self.cold - 1 };
-        self.idle_buckets = 0;
-    }
-
-    /// Corrects the recorded size of a key's State frame.
-    fn resize_stored(&mut self, old: usize, new: usize) {
-        self.stored = self.stored + new - old;
-    }
-
-    /// Resets all per-key state, and records that the frames before `cleared_at` are dead. Returns the
-    /// old state.
-    fn clear(&mut self, cleared_at: LogPosition) -> VnodeState {
-        let gc = self.gc.without_keys();
-        self.replace_keys(VnodeState { gc, cleared_at, ..VnodeState::default() })
-    }
-
-    /// Replaces the per-key state by that of `new`, and returns the old one.
-    fn replace_keys(&mut self, new: VnodeState) -> VnodeState {
-        let VnodeState { hlc, is_only_replica, table_bytes, forgotten_up_to, generation, .. } =
-            *self;
-        let new = VnodeState {
-            generation,
-            hlc,
-            is_only_replica,
-            table_bytes,
-            forgotten_up_to,
-            absence_tickets: self.absence_tickets.take(),
-            observer: std::mem::take(&mut self.observer),
-            ..new
-        };
-        std::mem::replace(self, new)
-    }
-
-    /// Records that a block's footprint has changed from `old` to `new`.
-    #[inline]
-    fn resize_blocks(&mut self, store: &Store, old: Footprint, new: Footprint) {
-        self.blocks = self.blocks.plus(new).without(old);
-        store.resize_blocks(old, new);
-    }
-
-    fn resize_table(&mut self, store: &Store, size: usize) {
-        store.resize_tables(std::mem::replace(&mut self.table_bytes, size), size);
-    }
-
-    #[inline(always)]
-    pub(super) fn has_keys_on_disk(&self) -> bool {
-        unlikely!(self.overflow.keys > 0)
-    }
-
-    /// Whether it has a cold key or an overflow, even an empty one.
-    pub(super) fn has_any_on_disk(&self) -> bool {
-        self.has_cold() || self.overflow != OverflowSize::default()
-    }
-
-    /// Whether any key is cold.
-    pub(super) fn has_cold(&self) -> bool {
-        self.cold > 0
     }
 }
 
@@ -542,6 +296,8 @@ impl Store {
             future_dots_ms: AtomicU64::new(0),
             has_all_members: AtomicBool::new(false),
             is_single_node: AtomicBool::new(false),
+            unreplicated_vnodes: AtomicU32::new(0),
+            copied_bytes: AtomicU64::new(0),
             published: (0..vnodes).map(|_| PublishedState::default()).collect(),
             seed,
             token_signer: TokenSigner::new(seed),
@@ -673,7 +429,16 @@ impl Store {
     /// and no causal history, because no other replica can bring back what it has deleted. In
     /// effect its own clock is its GC watermark.
     pub fn set_only_replica(&self, vnode: VnodeId, is_only_replica: bool) {
-        self.state(vnode).is_only_replica = is_only_replica;
+        let was = std::mem::replace(&mut self.state(vnode).is_only_replica, is_only_replica);
+        let change = u32::from(is_only_replica).wrapping_sub(was.into());
+        self.unreplicated_vnodes.fetch_add(change, Ordering::Relaxed);
+    }
+
+    /// Whether its log keeps [parity](crate::log::parity) files.
+    pub fn needs_parity(&self) -> bool {
+        self.is_single_node()
+            || self.unreplicated_vnodes.load(Ordering::Relaxed) > 0
+            || self.log().is_some_and(|log| log.has_entries())
     }
 
     /// The author of this node's writes.
@@ -800,6 +565,7 @@ impl Store {
         let done = act(keys);
         #[cfg(any(test, feature = "simulation"))]
         overflow::eager_moves::before_unlock(keys);
+        state.observer.before_unlock(vnode);
         self.published[vnode.index()].update(&state);
         done
     }

@@ -32,7 +32,7 @@ use kvorum_runtime::error;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::block_in_place;
 use kvorum_runtime::thread;
-use kvorum_value::paging::{PageId, PageStore};
+use kvorum_value::paging::{LoadQuota, PageId, PageStore};
 
 /// Its name in the directory of the log.
 pub const NAME: &str = "pages";
@@ -128,6 +128,7 @@ pub(crate) struct PageFile {
     file: OnceLock<Arc<dyn DiskFile>>,
     extents: Mutex<ExtentAllocator>,
     cached_bytes: AtomicUsize,
+    pub(super) load_quota: LoadQuota,
     reads: AtomicU64,
     serial: AtomicU32,
     has_failed_write: AtomicBool,
@@ -170,6 +171,7 @@ impl PageFile {
             file: OnceLock::new(),
             extents: Mutex::default(),
             cached_bytes: AtomicUsize::new(0),
+            load_quota: LoadQuota::default(),
             reads: AtomicU64::new(0),
             serial: AtomicU32::new(0),
         }
@@ -393,6 +395,10 @@ impl PageStore for PageFile {
 
     fn cached_bytes(&self) -> &AtomicUsize {
         &self.cached_bytes
+    }
+
+    fn load_quota(&self) -> Option<&LoadQuota> {
+        Some(&self.load_quota)
     }
 }
 

@@ -105,6 +105,9 @@ const RESERVE_FALL_DIVISOR: usize = 64;
 const CACHE_OVERHEAD_DIVISOR: usize = 12;
 const CACHE_OVERHEAD_BYTES: usize = 32 << 20;
 
+/// The budget divided by this may be loaded from pages between two sweeps, and at least a step.
+const LOAD_QUOTA_DIVISOR: usize = 16;
+
 const BUDGET_UNREACHABLE: usize = usize::MAX / 2;
 
 /// The memory budget and the state of the CLOCK sweep.
@@ -219,12 +222,20 @@ impl Store {
         self.sweep.total_budget.store(bytes, Ordering::Relaxed);
         self.sweep.reserve.store(bytes / INITIAL_RESERVE_DIVISOR, Ordering::Relaxed);
         self.sweep.backoff_until.store(0, Ordering::Relaxed);
+        self.renew_load_quota();
+    }
+
+    fn renew_load_quota(&self) {
+        let budget = if self.sweep.has_budget() { self.sweep.budget() } else { usize::MAX };
+        let bytes = PAGED_PER_LOCK.max(budget / LOAD_QUOTA_DIVISOR);
+        self.pages.iter().for_each(|pages| pages.load_quota.renew(bytes));
     }
 
     /// Adjusts a budget that is shared with other stores.
     pub fn resize_budget(&self, bytes: usize) {
         self.sweep.had_budget.fetch_or(bytes > 0, Ordering::Relaxed);
         self.sweep.budget.store(bytes, Ordering::Release);
+        self.renew_load_quota();
     }
 
     /// Whether slots hold generation tags. A memory budget takes over those bits permanently. Under
@@ -273,6 +284,7 @@ impl Store {
         self.sweep.backoff_until.store(0, Ordering::Relaxed);
         self.sweep.largest.store(0, Ordering::Relaxed);
         self.overflow.allow_retry();
+        self.renew_load_quota();
         let vnodes = (0..self.vnodes.len() as u16).map(VnodeId);
         let growth = vnodes.map(|vnode| self.read(vnode, now, |keys| keys.table.growth())).sum();
         self.sweep.growth.store(growth, Ordering::Relaxed);
@@ -471,6 +483,9 @@ pub(super) fn sweep_down_to(
         }
         idle = if swept.idle { idle + 1 } else { 0 };
     }
+    if store.used() <= target {
+        store.renew_load_quota();
+    }
     Some(found)
 }
 
@@ -610,7 +625,7 @@ impl VnodeWrite<'_> {
                 SpillDecision::Append if store.is_replaying() && !appends => continue,
                 // The vnode is not idle: the disk may have space at the next pass.
                 SpillDecision::Append
-                    if !appends || !store.has_space_for(journal.vnode, before.bytes) => {}
+                    if !appends || !store.has_own_space_for(journal.vnode, before.bytes) => {}
                 SpillDecision::SecondChance => {
                     let size = before.bytes - before.min_bytes;
                     store.sweep.largest.fetch_max(size, Ordering::Relaxed);

@@ -39,6 +39,7 @@ use kvorum_value::entry::Entry;
 use kvorum_value::record::{decode_key, is_fragment};
 use kvorum_value::view::{AccessInfo, ColdMisses, KeyReader, KeyView};
 
+use super::change_listener::{ChangeListener, ChangedKeys};
 use super::table::{TableMut, TableWriteGuard};
 use super::undo_log::UndoLog;
 use super::vnode_read::VnodeRead;
@@ -402,6 +403,13 @@ impl<'a> TxnGuard<'a> {
         }
     }
 
+    /// [`VnodeWrite::take_changes`] of all its vnodes.
+    pub fn take_changes(&mut self, listener: &dyn ChangeListener, taken: &mut ChangedKeys) {
+        for locked in &mut self.locked {
+            locked.state(self.store).observer.take_changes(listener, taken);
+        }
+    }
+
     /// Whether the disk can take the staged frames. A prewritten one is there already.
     pub fn has_space_for_frames(&self) -> bool {
         let size = self.staged.as_ref().map_or(0, |staged| staged.frames.borrow().len());
@@ -737,7 +745,9 @@ impl Drop for TxnGuard<'_> {
             super::overflow::eager_moves::before_unlock(&mut keys);
         }
         for locked in &mut self.locked {
-            self.store.published[locked.vnode.index()].update(locked.state(self.store));
+            let (vnode, state) = (locked.vnode, locked.state(self.store));
+            state.observer.before_unlock(vnode);
+            self.store.published[vnode.index()].update(state);
         }
     }
 }

@@ -16,6 +16,7 @@ use super::footprint::Footprint;
 use super::overflow::{Overflow, OverflowSize};
 use super::shard_pair::{Shard, rehash};
 use super::vnode_write::VnodeWrite;
+use super::watched_absence::Ticket;
 use super::{Store, VnodeState};
 
 /// A key before its first change.
@@ -53,6 +54,8 @@ pub(super) struct UndoLog {
     /// With their hashes.
     keys: HashTable<(u64, OldKey)>,
     cleared: Option<Box<ClearedKeys>>,
+    /// Those of the watched keys that it has created, by their hashes.
+    tickets: Vec<(u64, Ticket)>,
 }
 
 impl UndoLog {
@@ -69,6 +72,10 @@ impl UndoLog {
 
     pub(super) fn record_missing(&mut self, hash: u64, key: &[u8]) {
         self.record(hash, key, || OldKey::Missing(key.into()));
+    }
+
+    pub(super) fn record_ticket(&mut self, hash: u64, ticket: Ticket) {
+        self.tickets.push((hash, ticket));
     }
 
     /// Keeps the keys of the first flush, and returns those of a later one.
@@ -98,6 +105,10 @@ impl UndoLog {
                 keys.reaccount(hash, &BlockStats::NONE, &stats);
             }
         }
+        keys.vnode.observer.update(|all| {
+            self.tickets.into_iter().for_each(|(hash, ticket)| all.absences.restore(hash, ticket));
+            all.listeners.forget_changes();
+        });
     }
 }
 

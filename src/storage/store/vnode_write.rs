@@ -46,6 +46,7 @@ use kvorum_value::view::{ColdMisses, KeyReader, KeyView};
 
 use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding, Generation};
+use super::change_observer::Subscribers;
 use super::cold_read::block_of;
 use super::dependent_write::may_be_dependent;
 use super::disk_space::relogged_size;
@@ -805,9 +806,12 @@ impl VnodeWrite<'_> {
     /// backup has yet to read them.
     pub(crate) fn clear(&mut self, position: LogPosition) {
         let (store, seed) = (self.store, self.seed());
-        let scans = self.vnode.observer.active().map(|all| &mut all.scans);
-        if let Some(scans) = scans.filter(|scans| !scans.is_empty()) {
-            self.table.visit_blocks(|_| true, |it| scans.on_removed(seed.hash_key(it.key()), it));
+        if let Some(Subscribers { scans, listeners, .. }) = self.vnode.observer.active() {
+            listeners.record_clear();
+            if !scans.is_empty() {
+                self.table
+                    .visit_blocks(|_| true, |it| scans.on_removed(seed.hash_key(it.key()), it));
+            }
         }
         let (overflow, state) = (self.table.overflow_mut().take(), self.vnode.clear(position));
         store.resize_blocks(state.blocks, Footprint::default());

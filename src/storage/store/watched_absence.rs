@@ -15,11 +15,13 @@ const PRUNE_LEN_MIN: usize = 1_024;
 /// A ticket is old this long after the last WATCH of its key.
 const KEEP_MS: u64 = 10_000;
 
+/// Identifies an absence, and says when the key was last watched.
+pub(super) type Ticket = (u64, UnixMs);
+
 /// The tickets of one vnode.
 #[derive(Debug, Default)]
 pub(super) struct AbsenceTickets {
-    /// By key hash: the ticket, and the time of the last WATCH.
-    by_hash: PrehashedMap<(u64, UnixMs)>,
+    by_hash: PrehashedMap<Ticket>,
     /// Twice the number that the last pruning kept, which makes its cost constant per WATCH.
     prune_len: usize,
 }
@@ -41,8 +43,17 @@ impl AbsenceTickets {
     }
 
     /// Records that a key has got a value.
-    pub(super) fn revoke(&mut self, hash: u64) {
-        self.by_hash.remove(&hash);
+    pub(super) fn revoke(&mut self, hash: u64) -> Option<Ticket> {
+        self.by_hash.remove(&hash)
+    }
+
+    /// Undoes that.
+    pub(super) fn restore(&mut self, hash: u64, ticket: Ticket) {
+        self.by_hash.insert(hash, ticket);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_hash.is_empty()
     }
 }
 
@@ -50,12 +61,12 @@ impl VnodeWrite<'_> {
     /// The ticket for the absence of `key`; `random` becomes it if there is none.
     pub fn watch_absence(&mut self, key: &[u8], random: u64) -> u64 {
         let hash = self.seed().hash_key(key);
-        self.vnode.absence_tickets.get_or_insert_default().issue(hash, random, self.now)
+        self.vnode.observer.update(|all| all.absences.issue(hash, random, self.now))
     }
 
     /// The ticket of `key`, if it has been missing since it was watched.
     pub fn absence_ticket(&self, key: &[u8]) -> Option<u64> {
-        self.vnode.absence_tickets.as_ref()?.ticket(self.seed().hash_key(key))
+        self.vnode.observer.get()?.absences.ticket(self.seed().hash_key(key))
     }
 }
 

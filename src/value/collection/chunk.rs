@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::paging::{Page, PageStore};
+use crate::paging::{LoadQuota, Page, PageStore};
 use kvorum_base::relocation::RelocationStep;
 use kvorum_base::unlikely;
 use kvorum_base::wire::{Cursor, WireError};
@@ -104,6 +104,12 @@ impl<R> Chunk<R> {
         page.memory() + self.loaded().map_or(0, |_| *memory as usize)
     }
 
+    /// Its page store, if the chunk is not in memory and the [`LoadQuota`] is spent.
+    pub(super) fn exhausted_store(&self) -> Option<&Arc<dyn PageStore>> {
+        let store = &self.page.as_ref().filter(|_| self.runs.get().is_none())?.page.store;
+        store.load_quota().is_some_and(LoadQuota::is_spent).then_some(store)
+    }
+
     /// The number of runs.
     #[inline]
     pub(super) fn len(&self) -> usize {
@@ -163,8 +169,10 @@ impl<R: PagedRun> Chunk<R> {
     #[cold]
     fn load(&self) -> &[R] {
         self.runs.get_or_init(|| {
-            let runs = self.page.as_ref().expect("a chunk has runs or a page").read();
+            let page = self.page.as_ref().expect("a chunk has runs or a page");
+            let runs = page.read();
             self.count_cached(true);
+            page.page.store.load_quota().inspect(|quota| quota.spend(page.memory as usize));
             runs
         })
     }

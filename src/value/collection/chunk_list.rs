@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::paging::PageSweep;
+use crate::paging::{PageStore, PageSweep};
 use kvorum_base::branch_hint::cold_path;
 use kvorum_base::prefetch::prefetch;
 use kvorum_base::relocation::RelocationStep;
@@ -199,6 +199,11 @@ impl<R: PagedRun> ChunkList<R> {
     /// Whether the run at `position` is in memory.
     pub(super) fn is_loaded(&self, position: ChunkPosition) -> bool {
         self.chunks.get(position.chunk).is_none_or(|chunk| chunk.loaded().is_some())
+    }
+
+    /// [`Chunk::exhausted_store`] of the chunk with this index.
+    pub(super) fn exhausted_store(&self, chunk: usize) -> Option<&Arc<dyn PageStore>> {
+        self.chunks.get(chunk)?.exhausted_store()
     }
 
     /// The runs of a chunk, for a scan: they do not stay in memory if they were paged out.

@@ -278,6 +278,9 @@ impl Collection {
 
     /// The same for these members of a sorted set, and for the places of their new and old scores.
     pub(super) fn prefetch_scored(&self, members: &[(f64, &[u8])]) {
+        if self.chunks.has_pages() {
+            return;
+        }
         self.prefetch(members.iter().map(|(_, name)| *name));
         if let Some(index) = &self.score_index {
             index.prefetch(members.iter().map(|(score, _)| *score));
@@ -302,8 +305,17 @@ impl Collection {
         found.ok().map(|at| self.chunks.run(position).item(self.leaf_context(), at).cell)
     }
 
+    /// Whether the named element exists, and is visible at `now`.
+    pub(super) fn contains(&self, name: &[u8], now: UnixMs) -> bool {
+        let leaf = self.uncached_leaf(name);
+        self.cell_in(leaf.as_ref(), name).is_some_and(|cell| is_cell_visible(&cell, now))
+    }
+
     /// The element of that name, as commands see it.
     pub(super) fn element(&self, name: &[u8]) -> Option<Element<'_>> {
+        if let Some(leaf) = self.uncached_leaf(name) {
+            return self.item_in(&leaf, name).map(|item| to_element(self.kind, &item).into_owned());
+        }
         let (position, found) = self.find(name);
         let at = found.ok()?;
         Some(to_element(self.kind, &self.chunks.run(position).item(self.leaf_context(), at)))

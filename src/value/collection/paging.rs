@@ -4,17 +4,24 @@
 //! page of leaves   { hlc u64 │ lower u64 │ count varint │ capacity varint │ bytes, prefixed } …
 //! ```
 
+use std::sync::Arc;
+
 use crate::compressed::PackedBytes;
-use crate::paging::{PAGED_SIZE_MIN, PageSweep};
+use crate::paging::{PAGED_SIZE_MIN, PageStore, PageSweep};
 use kvorum_base::relocation::RelocationStep;
 use kvorum_base::time::Dot;
+use kvorum_base::unlikely;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::Collection;
 use super::cell::for_each_cell_dot;
 use super::chunk::PagedRun;
-use super::leaf::{CellUpdate, Leaf, LeafContext};
+use super::leaf::{Cell, CellUpdate, Leaf, LeafContext, LeafItem};
 use super::score_index::ScoreIndex;
+
+/// The chunks that a change visits, and the bytes that it pages out, to make space for itself.
+const RECLAIM_VISITS: usize = 4_096;
+const RECLAIM_SIZE: usize = 256 << 10;
 
 impl PagedRun for Leaf {
     fn memory(&self) -> usize {
@@ -85,6 +92,57 @@ impl Collection {
             |leaf: &Leaf| (context.kind.is_ordered_by_name()).then(|| head_of(leaf, context));
         self.chunks.page_out(sweep, head)
             && self.paged_index_mut().is_none_or(|index| index.page_out(sweep))
+    }
+
+    /// The chunk of a name and its page store, if loading it would exceed the
+    /// [quota](crate::paging::LoadQuota). Lists and streams are mostly used at adjacent places.
+    fn chunk_beyond_quota(&self, name: &[u8]) -> Option<(usize, &Arc<dyn PageStore>)> {
+        let hash = (!self.kind.is_ordered_by_name()).then(|| self.seed.hash_key(name))?;
+        let chunk = self.chunks.chunk_of(hash);
+        Some((chunk, self.chunks.exhausted_store(chunk)?))
+    }
+
+    /// A copy of the leaf of a name, if the quota does not allow to cache its chunk.
+    #[cold]
+    fn peek_leaf(&self, name: &[u8]) -> Option<Leaf> {
+        let (leaves, hash) =
+            (self.chunks.peek(self.chunk_beyond_quota(name)?.0), self.seed.hash_key(name));
+        Some(leaves[leaves.partition_point(|leaf| leaf.lower <= hash).saturating_sub(1)].clone())
+    }
+
+    /// That, for a lookup that may be one of many in a command.
+    #[inline]
+    pub(crate) fn uncached_leaf(&self, name: &[u8]) -> Option<Leaf> {
+        if unlikely!(self.chunks.has_pages()) { self.peek_leaf(name) } else { None }
+    }
+
+    /// The named element of such a leaf.
+    #[cold]
+    pub(super) fn item_in<'l>(&'l self, leaf: &'l Leaf, name: &[u8]) -> Option<LeafItem<'l>> {
+        Some(leaf.item(self.leaf_context(), leaf.view().find(self.kind, name)?))
+    }
+
+    /// The cell of a name, from its [uncached leaf](Self::uncached_leaf) if it has one.
+    #[inline]
+    pub(crate) fn cell_in<'l>(&'l self, leaf: Option<&'l Leaf>, name: &[u8]) -> Option<Cell<'l>> {
+        match leaf {
+            Some(leaf) => self.item_in(leaf, name).map(|item| item.cell),
+            None => self.cell(name),
+        }
+    }
+
+    /// Pages out some chunks if a change of `name` would exceed the quota.
+    #[cold]
+    pub(super) fn make_space_for(&mut self, name: &[u8]) {
+        let Some(store) = self.chunk_beyond_quota(name).map(|(_, it)| it.clone()) else { return };
+        let mut sweep = PageSweep::new(&store, RECLAIM_VISITS, RECLAIM_SIZE);
+        // The first revolution may only clear the chunks' visited flags.
+        for _ in 0..2 {
+            if self.page_out(&mut sweep) {
+                self.rewind_hand();
+            }
+        }
+        store.load_quota().inspect(|quota| quota.refund(sweep.freed));
     }
 
     /// Returns the CLOCK hand to the first chunk.

@@ -57,7 +57,10 @@ impl Collection {
         self.store(name, &place, new);
     }
 
-    fn locate(&self, name: &[u8]) -> (ElementPlace, Option<Cell<'_>>) {
+    fn locate(&mut self, name: &[u8]) -> (ElementPlace, Option<Cell<'_>>) {
+        if unlikely!(self.chunks.has_pages()) {
+            self.make_space_for(name);
+        }
         match self.find(name) {
             (position, Err(at)) => (ElementPlace::vacant(position, at), None),
             (position, Ok(at)) => {

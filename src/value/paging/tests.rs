@@ -22,6 +22,7 @@ pub(crate) struct MemoryPages {
     writes: AtomicUsize,
     reads: AtomicUsize,
     cached_bytes: AtomicUsize,
+    load_quota: LoadQuota,
     /// Writes fail after this many, unless it is 0.
     writes_max: usize,
 }
@@ -47,6 +48,10 @@ impl PageStore for MemoryPages {
 
     fn cached_bytes(&self) -> &AtomicUsize {
         &self.cached_bytes
+    }
+
+    fn load_quota(&self) -> Option<&LoadQuota> {
+        Some(&self.load_quota)
     }
 }
 
@@ -108,6 +113,7 @@ fn paged_collection_behaves_like_a_resident_one_and_frees_everything() {
         let (mut resident, mut paged) = (filled(kind, 3_000), filled(kind, 3_000));
         let mut snapshot = (resident.clone(), paged.clone());
         for step in 0..1_500 {
+            store.load_quota.renew(rng.usize(..2) << 20);
             let (edit, dot) = (random_edit(&mut rng, kind, len_of(&paged)), next_dot(&paged, 1));
             assert_eq!(apply(&mut paged, &edit, dot), apply(&mut resident, &edit, dot));
             paged.page_out(&mut PageSweep::new(&pages, rng.usize(..40), usize::MAX));
@@ -147,6 +153,31 @@ fn lookup_reads_one_page_and_scan_caches_none() {
     let view = entry.view(NOW).expect("visible");
     assert!(view.collection(ValueKind::Hash).expect("a hash").contains(&name(77)));
     assert_eq!(store.reads.load(Ordering::Relaxed), before + 1);
+}
+
+#[test]
+fn command_that_names_many_elements_loads_little_more_than_the_quota() {
+    for kind in [ValueKind::Hash, ValueKind::Set, ValueKind::Zset] {
+        let store = Arc::new(MemoryPages::default());
+        let (mut entry, pages): (_, Arc<dyn PageStore>) = (filled(kind, 60_000), store.clone());
+        let resident = entry.memory();
+        entry.page_out_all(&pages);
+        let paged = entry.memory();
+        store.load_quota.renew(resident / 32);
+        let view = entry.view(NOW).expect("visible");
+        let elements = view.collection(kind).expect("a collection");
+        for nth in (0..120_000).step_by(60) {
+            assert_eq!(elements.contains(&name(nth)), nth < 60_000);
+            let found = elements.get(&name(nth)).map(|it| it.name.into_owned());
+            assert_eq!(found, (nth < 60_000).then(|| name(nth)));
+        }
+        assert!(entry.memory_with_pages() < paged + resident / 16, "{kind:?}");
+        let edits = Vec::from_iter((0..2_000).map(|nth| Edit::Remove { name: name(nth).into() }));
+        let dot = next_dot(&entry, 1);
+        apply(&mut entry, &Mutation::edit(kind, edits), dot);
+        assert_eq!(len_of(&entry), 58_000);
+        assert!(entry.memory_with_pages() < paged + resident / 8, "{kind:?}");
+    }
 }
 
 #[test]

@@ -255,10 +255,9 @@ impl Testbed {
         flip().unwrap_or_else(|| "the file is gone or empty".to_owned())
     }
 
-    /// The disk space of those files, without the logs that were set aside, which the operator removes.
+    /// The disk space of those files.
     pub(crate) fn allocated_bytes(&self, id: usize) -> u64 {
-        let files = self.files(id).into_iter().filter(|it| !it.to_string_lossy().contains("/old-"));
-        files.flat_map(fs::metadata).map(|file| file.blocks() * 512).sum()
+        self.files(id).into_iter().flat_map(fs::metadata).map(|file| file.blocks() * 512).sum()
     }
 
     fn append_to(&self, name: &str) -> File {

@@ -258,6 +258,10 @@ impl Scheduler {
         batch: &mut Batch,
         vnodes: &mut Range<u16>,
     ) -> Option<bool> {
+        // Like a client's deletes, these must not outrun compaction on a full disk.
+        if self.engine.disk_error().is_some() {
+            return Some(false);
+        }
         self.run_gated(batch, false, |batch| {
             let (store, now) = (&self.engine.store, batch.now);
             let Some(vnode) =
@@ -279,7 +283,6 @@ impl Scheduler {
                         locked.defer_expiry(key, later);
                         continue;
                     }
-                    self.local.blocked.signal_expiry(key);
                     let at = locked.expired_at(key).filter(|_| batch.events.is_enabled());
                     batch.records.clear();
                     let (outcome, fields) =

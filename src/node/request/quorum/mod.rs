@@ -58,7 +58,6 @@ use super::quorum::hedge::HedgeTimers;
 use super::quorum::key_order::KeyQueues;
 use super::replica::ReplicaReceiver;
 use super::served_pops::ServedPops;
-use super::txn::request_kind::rewriting_command;
 use digest_read::DigestRead;
 use group_precheck::GroupPrecheck;
 use key_order::QueuePosition;
@@ -289,7 +288,10 @@ impl QuorumCoordinator {
             position,
             digest_check: None,
             thread: RunThread::Current,
-            reservation: Reservation::new(&self.replication, self.rewritten_size(task)),
+            reservation: Reservation::new(
+                &self.replication,
+                self.engine.rewritten_size(task.request, task.vnode),
+            ),
         };
         let operation = Arc::new(Mutex::new(operation));
         let slab_key = self.operations.insert(&operation);
@@ -303,19 +305,6 @@ impl QuorumCoordinator {
         self.run_ready_operations(batch);
         batch.operations.started.push(slab_key);
         RequestOutcome::Pending(Progress { is_deferred, ..Progress::BEGUN })
-    }
-
-    /// About how many bytes of stored values a request replicates, under a memory limit.
-    fn rewritten_size(&self, VnodeRequest { request, vnode }: VnodeRequest<'_, '_>) -> usize {
-        let is_limited = request.writes() && self.engine.has_memory_limit();
-        let Some(spec) = is_limited.then(|| rewriting_command(request)).flatten() else { return 0 };
-        let size_of = |(vnode, key)| {
-            let store = &self.engine.store;
-            let size =
-                store.read_unless_busy(vnode, UnixMs(0), || None, |it| it.logged_size(key))?;
-            Some(if spec.builds_value() { size.whole } else { size.with_ttl })
-        };
-        self.engine.keys_with_vnodes(request, vnode).filter_map(size_of).sum()
     }
 
     /// Starts asking the other replicas of a key whether their state has this `digest`. The reply

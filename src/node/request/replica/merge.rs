@@ -310,7 +310,6 @@ impl ReplicaReceiver {
                 merged => Ok(merged),
             }
         });
-        self.local.blocked.signal_changed_keys(batch, [&key[..]]);
         self.engine.require_commit(batch, vnode);
         Some(merged.ok()? == MergeOutcome::Changed)
     }
@@ -394,9 +393,6 @@ impl ReplicaReceiver {
             }),
             (_, prewritten) => self.merge_atomically(batch, records, prewritten, peer_watermark),
         };
-        if self.local.blocked.any() {
-            self.local.blocked.signal_changed_keys(batch, records.iter().map(|one| one.key));
-        }
         if batch.events.is_enabled() && matches!(merged, Ok(MergeOutcome::Changed)) {
             self.invalidate_again(batch, records);
         }

@@ -113,7 +113,6 @@ impl Executor {
         }
         let mut batch = self.batch();
         self.begin(&mut batch);
-        self.local.blocked.signal_changed_keys(&mut batch, [key]);
         self.engine.require_commit(&mut batch, vnode);
         self.commit_batch_blocking(&mut batch).ok()?;
         let is_orphan =

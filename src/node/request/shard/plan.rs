@@ -394,7 +394,7 @@ impl TxnPlan {
         all.into_iter().unzip()
     }
 
-    /// What a shard checks before it locks, if the request may log stored values again.
+    /// What a shard checks before it locks, if the request has a script, or may log stored values again.
     pub(super) fn space_check(&self, shard: Shard, claimed: u32) -> Option<SpaceCheck<'_>> {
         let (mut commands, mut has_copies) = (Vec::new(), false);
         for step in &self.steps {
@@ -409,7 +409,9 @@ impl TxnPlan {
                 _ => {}
             }
         }
-        (claimed > 0 || commands.iter().any(|it| it.spec.rewrites_values())).then(|| {
+        let is_unbounded =
+            |spec: &Spec| spec.rewrites_values() || matches!(spec.run, ExecKind::Atomic(_));
+        (claimed > 0 || commands.iter().any(|it| is_unbounded(it.spec))).then(|| {
             let commands = commands.into_iter().map(ShardCommand::args).collect();
             SpaceCheck { claimed, has_copies, commands }
         })

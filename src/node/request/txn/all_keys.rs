@@ -110,7 +110,6 @@ impl TxnExecutor<'_, '_> {
             self.is_cleared = true;
         }
         self.write.events.on_flushed();
-        self.executor.blocked.signal_flush();
         let mark = out.bytes.len();
         for key in &keys {
             let locked = self.txn.write_key(key);

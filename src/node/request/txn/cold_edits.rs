@@ -7,8 +7,7 @@ use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::spec::flags::{Access, Flag};
 use kvorum_storage::store::txn::TxnGuard;
 
-use super::SIZE_MAX;
-use super::size_estimate::{EstimatedCommand, no_space_error};
+use super::{SIZE_MAX, SpecAndArgs, no_space_error};
 use crate::engine::Engine;
 
 const COLD_VALUES_ERROR: &str =
@@ -26,7 +25,7 @@ pub(super) fn changed_cold_size_max(engine: &Engine) -> usize {
 pub(super) fn check_cold_edits(
     engine: &Engine,
     txn: &mut TxnGuard<'_>,
-    commands: &mut dyn Iterator<Item = EstimatedCommand<'_>>,
+    commands: &mut dyn Iterator<Item = SpecAndArgs<'_>>,
 ) -> Result<(), String> {
     let sizes = edited_cold_sizes(txn, commands);
     let size: usize = sizes.iter().sum();
@@ -40,7 +39,7 @@ pub(super) fn check_cold_edits(
 /// The cold values that these commands edit.
 fn edited_cold_sizes(
     txn: &TxnGuard<'_>,
-    commands: &mut dyn Iterator<Item = EstimatedCommand<'_>>,
+    commands: &mut dyn Iterator<Item = SpecAndArgs<'_>>,
 ) -> Vec<usize> {
     let mut sizes = BTreeMap::new();
     // SET may return the old value, but does not keep it.

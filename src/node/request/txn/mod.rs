@@ -20,7 +20,7 @@ pub(super) mod part;
 pub(super) mod publish;
 pub(super) mod request_kind;
 pub mod script;
-mod size_estimate;
+mod size_bound;
 pub(super) mod space_check;
 mod undo;
 mod watch;
@@ -32,7 +32,6 @@ use cold_edits::{changed_cold_size_max, check_cold_edits};
 use declared_keys::declares_all_keys;
 use request_kind::loads_on_demand;
 use script::ScriptArgs;
-use size_estimate::EstimatedCommand;
 use smallvec::SmallVec;
 use undo::UndoPoint;
 use watch::{watch_digest, write_watch_digests};
@@ -56,6 +55,7 @@ use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
 use kvorum_command::key::sort::{has_cross_slot_pattern, has_key_patterns};
 use kvorum_command::spec::error::CROSS_RING_ERROR;
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::spec::event::KeyMutation;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::{AtomicCommand, SessionCommand};
@@ -90,7 +90,12 @@ use super::write::{WriteContext, replace_reply, written_size};
 /// and to peers in one piece.
 pub(super) const SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 4;
 
-const TOO_LARGE_ERROR: &str = "ERR the transaction has changed too much: this command was not run";
+type SpecAndArgs<'a> = (&'static Spec, &'a [&'a [u8]]);
+
+/// The error for a transaction that does not fit on the disk.
+fn no_space_error() -> String {
+    format!("{EXEC_ABORT_PREFIX}{}", ApplyError::NoSpace)
+}
 
 /// The error for keys in several slots.
 pub(super) const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
@@ -465,7 +470,7 @@ impl LocalTxn<'_> {
             };
             let mark = out.bytes.len();
             if is_script {
-                running.prepare_undo(false, 0);
+                running.prepare_undo(false);
             }
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
@@ -481,6 +486,7 @@ impl LocalTxn<'_> {
             if let Some(tag) = request.session_tag {
                 tag.commit(running.txn, &out.bytes[mark..], running.publishes);
             }
+            running.write.take_changes(running.txn);
             may_be_long = running.may_be_long;
             read_commit = running.read_commit.take().filter(|_| !running.has_written());
             Ok(())
@@ -585,7 +591,7 @@ impl TxnExecutor<'_, '_> {
     /// Returns `false` after an error reply, if memory cannot take these commands.
     fn begin_multi<'a>(
         &mut self,
-        commands: impl Iterator<Item = EstimatedCommand<'a>> + Clone,
+        commands: impl Iterator<Item = SpecAndArgs<'a>> + Clone,
         out: &mut Reply,
     ) -> bool {
         let engine = &self.executor.engine;
@@ -595,10 +601,7 @@ impl TxnExecutor<'_, '_> {
             out.error(why);
             return false;
         }
-        // Admission has checked the request's own size against `maxdisk`.
-        let rewrites = |_: &u64| commands.clone().any(|(spec, _)| spec.rewrites_values());
-        let maxdisk = Some(engine.data_limits().disk).filter(|&it| it > 0).filter(rewrites);
-        self.prepare_undo(true, maxdisk.unwrap_or(0));
+        self.prepare_undo(true);
         self.txn.begin_multi();
         true
     }
@@ -772,7 +775,7 @@ impl TxnExecutor<'_, '_> {
             false => SIZE_MAX,
         };
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
-            return out.error(TOO_LARGE_ERROR);
+            return self.refuse_for_size(out);
         }
         self.read_commit
             .take_if(|commit| !self.executor.engine.extend_commit_to_keys(command, commit));
@@ -909,7 +912,7 @@ impl TxnExecutor<'_, '_> {
                     && spec.flags.has(Flag::Write)
                     && self.loaded.changed_size() > changed_cold_size_max(&self.executor.engine)
                 {
-                    return out.error(TOO_LARGE_ERROR);
+                    return self.refuse_for_size(out);
                 }
             }
             self.may_be_long = true;

@@ -18,9 +18,9 @@ use kvorum_resp::reply::Reply;
 use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::view::{KeyReader, ValueKind};
 
-use super::size_estimate::no_space_error;
 use super::space_check::SpaceCheck;
 use super::{CROSSSLOT, TxnExecutor, watch_digest};
+use super::{SIZE_MAX, no_space_error};
 
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
 const EXPIRED: KeyEvents = &[KeyEvent::new(EventClass::Expired, "expired")];
@@ -78,7 +78,8 @@ impl TxnExecutor<'_, '_> {
         }
         if let (true, Some(TxnStep::Replied(check))) = (header.op.waits(), steps.last()) {
             let check = SpaceCheck::decode(check).map_err(|_| MALFORMED)?;
-            let claimed = check.claim(self.txn, now).ok_or_else(no_space_error)?;
+            let script_size_max = self.executor.engine.script_memory_limit(SIZE_MAX);
+            let claimed = check.claim(self.txn, script_size_max).ok_or_else(no_space_error)?;
             if header.op == PartOp::Lock {
                 reply.replies.push(claimed.to_le_bytes().to_vec());
             }

@@ -51,20 +51,6 @@ pub(in crate::request) fn is_read_only_txn(request: &Request<'_>) -> bool {
     }
 }
 
-/// The first command of a request that may log stored values again.
-pub(in crate::request) fn rewriting_command(request: &Request<'_>) -> Option<&'static Spec> {
-    let rewriting = |step: &TxnStep<'_>| match step {
-        TxnStep::Command(args) => lookup_internal(args).ok().filter(|it| it.rewrites_values()),
-        TxnStep::Replied(_) => None,
-    };
-    match request.spec.run {
-        ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Exec) => {
-            txn::TxnRequest::decode(request.args)?.steps.iter().find_map(rewriting)
-        }
-        _ => Some(request.spec).filter(|it| it.rewrites_values()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

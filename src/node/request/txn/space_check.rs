@@ -7,12 +7,11 @@
 //!  claimed v │ has copies u8 │ { arguments v │ argument s … } …    (v = varint, s = length and bytes)
 //! ```
 
-use kvorum_base::time::UnixMs;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_command::table::lookup_internal;
 use kvorum_storage::store::txn::TxnGuard;
 
-use super::size_estimate::size_of_multi;
+use super::size_bound::size_bound;
 
 /// What a shard will be asked to log.
 #[derive(PartialEq, Eq, Debug)]
@@ -47,12 +46,12 @@ impl<'a> SpaceCheck<'a> {
     }
 
     /// The bytes that are claimed with this shard's, if its disk has space for them.
-    pub(super) fn claim(&self, txn: &mut TxnGuard<'_>, now: UnixMs) -> Option<u32> {
+    pub(super) fn claim(&self, txn: &mut TxnGuard<'_>, script_size_max: usize) -> Option<u32> {
         let commands = self.commands.iter().filter_map(|args| {
             let spec = lookup_internal(args).ok()?;
             (args.len() >= spec.arity.unsigned_abs() as usize).then_some((spec, &args[..]))
         });
-        let own = size_of_multi(txn, commands, now) * (1 + usize::from(self.has_copies));
+        let own = size_bound(txn, commands, script_size_max) * (1 + usize::from(self.has_copies));
         let claimed = self.claimed.saturating_add(own as u32);
         txn.has_space_for(claimed as usize).then_some(claimed)
     }

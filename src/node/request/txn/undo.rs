@@ -14,12 +14,16 @@ use super::TxnExecutor;
 use crate::common::keyspace_events::EventMark;
 use crate::engine::WriteError;
 
+const TOO_LARGE_ERROR: &str = "ERR the transaction has changed too much";
+
 /// The start of a transaction that can be undone.
 pub(super) struct UndoPoint {
     is_multi: bool,
-    /// 0 if it does not apply.
+    /// 0 if there is none.
     maxdisk: u64,
     events: EventMark,
+    /// Whether a write was refused because of the transaction's size.
+    is_cut_short: bool,
 }
 
 /// Any request may pass `maxdisk`, but not by more than the limit itself.
@@ -30,13 +34,22 @@ fn exceeds_maxdisk(size: usize, maxdisk: u64) -> bool {
 impl TxnExecutor<'_, '_> {
     /// Makes the transaction undoable if it may not fit. Call before its first command.
     #[inline]
-    pub(super) fn prepare_undo(&mut self, is_multi: bool, maxdisk: u64) {
+    pub(super) fn prepare_undo(&mut self, is_multi: bool) {
+        let maxdisk = self.executor.engine.data_limits().disk;
         let is_tight = self.executor.engine.log.as_ref().is_some_and(|log| log.is_tight(self.now));
         if unlikely!(is_tight || exceeds_maxdisk(PEER_FRAME_SIZE_MAX, maxdisk)) {
             self.txn.enable_undo();
             let events = self.write.events.mark();
-            self.undo_point = Some(Box::new(UndoPoint { is_multi, maxdisk, events }));
+            self.undo_point =
+                Some(Box::new(UndoPoint { is_multi, maxdisk, events, is_cut_short: false }));
         }
+    }
+
+    /// Refuses a write because the transaction has reached its size limit. If it can be undone, it is.
+    #[cold]
+    pub(super) fn refuse_for_size(&mut self, out: &mut Reply) {
+        self.undo_point.iter_mut().for_each(|point| point.is_cut_short = true);
+        out.error(format!("{TOO_LARGE_ERROR}: this command was not run"));
     }
 
     /// If it is undone, an error replaces its reply, which begins at `mark`.
@@ -46,12 +59,13 @@ impl TxnExecutor<'_, '_> {
             WriteError::DiskLimit.to_string()
         } else if !self.txn.has_space_for_frames() {
             ApplyError::NoSpace.to_string()
+        } else if point.is_cut_short {
+            TOO_LARGE_ERROR.to_owned()
         } else {
             return self.write.events.keep(point.events);
         };
         self.txn.undo();
         self.write.records.clear();
-        self.write.records.changed_keys.clear();
         self.write.events.undo(point.events);
         self.publishes.clear();
         self.is_cleared = false;

@@ -1,6 +1,7 @@
 //! Tests of `storage::store` that are too long to stand inline.
 
 pub(super) mod block;
+mod change_listener;
 pub(super) mod expire;
 pub(super) mod flush_marker;
 pub(crate) mod in_place;

@@ -22,14 +22,14 @@ use crate::store::Store;
 use crate::store::point_in_time::PointInTime;
 use crate::store::txn::TxnGuard;
 
-const VNODES: [VnodeId; 2] = [VnodeId(4), UNREPLICATED];
+pub(super) const VNODES: [VnodeId; 2] = [VnodeId(4), UNREPLICATED];
 
-fn open(disk: &SimDisk, budget: u64) -> StoreFixture {
+pub(super) fn open(disk: &SimDisk, budget: u64) -> StoreFixture {
     StoreFixture::open_with(Arc::new(disk.clone()), log_dir(), budget, 64 << 10).unwrap()
 }
 
 /// Writes one of `count` keys, or flushes. Returns the form that the key had, or the flush's.
-fn change(txn: &mut TxnGuard<'_>, count: usize, rng: &mut Rng) -> &'static str {
+pub(super) fn change(txn: &mut TxnGuard<'_>, count: usize, rng: &mut Rng) -> &'static str {
     let (vnode, nth) = (VNODES[rng.usize(..2)], rng.usize(..count));
     let mut keys = txn.write_vnode(vnode).unwrap();
     if vnode == UNREPLICATED && rng.u16(..count as u16 * 2) == 0 {
@@ -149,6 +149,21 @@ fn restored_key_still_expires() {
         assert_eq!(txn.read_vnode(UNREPLICATED).unwrap().view(b"k").unwrap().expire_at, Some(at));
     });
     assert!(fixture.store.has_expiry_due(UNREPLICATED, UnixMs(at.0 + 60_000)));
+}
+
+#[test]
+fn undone_txn_leaves_a_watched_key_missing_as_before() {
+    let store = open(&SimDisk::default(), 0).store;
+    store.txn(&VNODES, NOW, |txn| {
+        let ticket = txn.write_vnode(VNODES[0]).unwrap().watch_absence(b"k", 7);
+        txn.enable_undo();
+        let mut keys = txn.write_vnode(VNODES[0]).unwrap();
+        let put = Mutation::Put { value: b"v".into(), expire: Expire::Clear };
+        keys.apply(b"k", &put, ACTOR, &mut BytesMut::new()).unwrap();
+        assert_eq!(keys.absence_ticket(b"k"), None);
+        txn.undo();
+        assert_eq!(txn.write_vnode(VNODES[0]).unwrap().absence_ticket(b"k"), Some(ticket));
+    });
 }
 
 /// Otherwise it would remove the frames of keys that a crash or an undo brings back.

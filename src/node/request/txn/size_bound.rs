@@ -1,0 +1,85 @@
+//! An upper bound of what a shard will log for a transaction across shards, which it can neither refuse
+//! nor [undo](super::undo) after the decision. RENAME, EXPIRE and related commands log stored values again.
+
+use std::collections::BTreeMap;
+
+use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
+use kvorum_command::spec::flags::{Access, AclCategory, Flag};
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_storage::store::disk_space::LoggedSize;
+use kvorum_storage::store::txn::TxnGuard;
+
+use super::SpecAndArgs;
+
+/// A key that grows by fewer bytes is not worth tracking.
+const TRACKED_SIZE_MIN: usize = 1 << 10;
+
+/// The most that these commands log. A script may write up to `script_size_max` bytes.
+pub(super) fn size_bound<'a>(
+    txn: &TxnGuard<'_>,
+    commands: impl Iterator<Item = SpecAndArgs<'a>>,
+    script_size_max: usize,
+) -> usize {
+    let (mut sizes, mut total, mut for_scripts) =
+        (ValueSizes { txn, changed: BTreeMap::new() }, 0, 0);
+    for command @ (spec, _) in commands {
+        if matches!(spec.run, ExecKind::Atomic(_)) {
+            for_scripts = script_size_max;
+        } else if spec.flags.has(Flag::Write) {
+            total = (total + sizes.bound_of(command)).min(PEER_FRAME_SIZE_MAX);
+        }
+    }
+    (total + for_scripts).min(PEER_FRAME_SIZE_MAX)
+}
+
+/// Whether it is an EXPIRE that deletes its key.
+fn expires_at_once((spec, args): SpecAndArgs<'_>) -> bool {
+    spec.name.contains("expire") && matches!(args.get(2), Some([b'0'] | [b'-', ..]))
+}
+
+/// A command's keys, and for each whether the command only stores to it.
+fn keys_of<'a>((spec, args): SpecAndArgs<'a>) -> impl Iterator<Item = (&'a [u8], bool)> {
+    spec.key_specs.iter().flat_map(move |key_spec| {
+        let is_target = !spec.rewrites_values()
+            || key_spec.accesses.has(Access::Ow)
+            || key_spec.accesses.has(Access::Insert) && spec.key_specs.len() > 1;
+        key_spec.positions(args).into_iter().flatten().map(move |at| (args[at], is_target))
+    })
+}
+
+/// The values' sizes, as the commands so far would leave them.
+struct ValueSizes<'t, 'u, 'a> {
+    txn: &'t TxnGuard<'u>,
+    changed: BTreeMap<&'a [u8], LoggedSize>,
+}
+
+impl<'a> ValueSizes<'_, '_, 'a> {
+    fn size_of(&self, key: &[u8]) -> LoggedSize {
+        let stored = || self.txn.read(key)?.logged_size(key);
+        self.changed.get(key).copied().or_else(stored).unwrap_or_default()
+    }
+
+    /// The most that a command which rewrites values logs of this one.
+    fn rewritten_size(&self, spec: &Spec, key: &[u8]) -> usize {
+        let is_ttl_change = !spec.builds_value() && spec.categories.has(AclCategory::Keyspace);
+        let size = self.size_of(key);
+        if is_ttl_change { size.with_ttl } else { size.whole }
+    }
+
+    fn bound_of(&mut self, command @ (spec, args): SpecAndArgs<'a>) -> usize {
+        let mut size = args.iter().map(|arg| arg.len()).sum();
+        if spec.rewrites_values() && !expires_at_once(command) {
+            let sources = keys_of(command).filter(|(_, is_target)| !is_target);
+            size += sources.map(|(key, _)| self.rewritten_size(spec, key)).sum::<usize>();
+        }
+        if size >= TRACKED_SIZE_MIN {
+            let targets = || keys_of(command).filter(|(_, is_target)| *is_target);
+            let each = size / targets().count().max(1);
+            for (key, _) in targets() {
+                let whole = self.size_of(key).whole.max(each);
+                self.changed.insert(key, LoggedSize { whole, with_ttl: whole });
+            }
+        }
+        size
+    }
+}
