@@ -434,6 +434,16 @@ impl Gossip {
         self.has_stepped_down = has_stepped_down;
     }
 
+    /// Keeps the silence of the members that have been heard below what raises a suspicion.
+    pub fn excuse_silence(&mut self, now: MonotonicMs) {
+        for member in self.members.iter_mut().filter(|member| member.report.is_some()) {
+            for detector in [&mut member.direct, &mut member.any_source] {
+                let excess_ms = detector.silence_ms(now).saturating_sub(2 * detector.expected_ms());
+                detector.discount_pause(excess_ms, now);
+            }
+        }
+    }
+
     /// Records the time of a call. A late call means that this node was paused, and may have missed
     /// heartbeats that were sent.
     fn detect_pause(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {

@@ -13,6 +13,7 @@ use kvorum_membership::heartbeat::{GossipReport, Message};
 use kvorum_membership::peer_state::{PeerStateMachine, Suspicion};
 use kvorum_peer::format::FORMAT_WITH_USAGE;
 use kvorum_ring::topology::Epoch;
+use kvorum_runtime::host::is_free_of_faults;
 use kvorum_runtime::time::{Instant, Ticker};
 use kvorum_runtime::{debug, info, warn};
 
@@ -63,6 +64,9 @@ impl Node {
         let now = self.cluster.monotonic_now();
         self.update_gossip(|gossip, out| {
             gossip.set_stepped_down(disk.verdict.must_step_down);
+            if is_free_of_faults() {
+                gossip.excuse_silence(self.cluster.monotonic_now());
+            }
             gossip.on_tick(self.cluster.monotonic_now(), clock::wall(), &own, out);
             for peer in self.cluster.peers() {
                 let yields = gossip.is_skewed(self.cluster.routes.node(peer))

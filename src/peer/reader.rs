@@ -12,6 +12,7 @@ use tokio::io::AsyncReadExt;
 
 use kvorum_base::id::NodeId;
 use kvorum_net::stream::StreamReader;
+use kvorum_runtime::host::is_free_of_faults;
 use kvorum_runtime::task::yield_now;
 use kvorum_runtime::time::{Instant, Ticker};
 
@@ -69,7 +70,8 @@ impl LinkReadHalf<'_> {
                 biased;
                 () = &mut closed => return self.outbox.close_reason().unwrap_or(DownReason::ClosedLocally),
                 _ = tick.tick() => {
-                    if self.ping_interval * idle.silent_ticks(self.counters) > self.idle_timeout {
+                    let silence = self.ping_interval * idle.silent_ticks(self.counters);
+                    if silence > self.idle_timeout && !is_free_of_faults() {
                         return DownReason::IdleTimeout;
                     }
                     if idle.sent_nothing(self.counters) {

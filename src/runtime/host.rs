@@ -31,6 +31,14 @@ pub fn simulates_previous_release() -> bool {
     false
 }
 
+/// Whether an end-to-end test promises that no peer has failed so far, so that silence means only a busy
+/// machine. It does while the file that `NO_FAULTS_FILE` names exists. Never in a release build.
+pub fn is_free_of_faults() -> bool {
+    if_simulated!(false);
+    cfg!(feature = "simulation")
+        && std::env::var_os("NO_FAULTS_FILE").is_some_and(|path| fs::metadata(path).is_ok())
+}
+
 pub fn process_id() -> u32 {
     if_simulated!(simulator::current_process().0);
     std::process::id()

@@ -16,6 +16,7 @@
 
 mod backups;
 mod checkers;
+mod commands;
 mod deadlines;
 #[path = "../../tests/blackbox/harness/mod.rs"]
 #[allow(dead_code, reason = "the fault test uses more of it")]

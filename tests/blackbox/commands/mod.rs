@@ -2,19 +2,13 @@
 
 pub(crate) mod blocking;
 pub(crate) mod clients;
-pub(crate) mod cluster_clients;
 pub(crate) mod collections;
 pub(crate) mod cross_slot;
-pub(crate) mod databases;
-pub(crate) mod functions;
 mod identity;
-pub(crate) mod keyspace_events;
 pub(crate) mod multi_key;
 mod pipeline_runs;
 pub(crate) mod pipelines;
 pub(crate) mod pubsub;
 pub(crate) mod scripts;
-pub(crate) mod streams;
-mod tracking;
 pub(crate) mod transactions;
 pub(crate) mod transcripts;

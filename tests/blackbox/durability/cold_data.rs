@@ -6,7 +6,6 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::{compressible, noise};
 use crate::support::poll::until;
 
-use std::path::Path;
 use std::time::Duration;
 
 const MAXMEMORY: u64 = 4 << 20;
@@ -183,7 +182,8 @@ fn memory_that_is_too_small_to_move_keys_out_rejects_writes() {
 #[test]
 fn keys_beyond_memory_survive_a_crash_and_are_read_within_the_limit() {
     const COUNT: usize = 200_000;
-    let options = Options::new(1, 1, 1, 1).data_root(Path::new("/dev/shm"));
+    let dir = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
+    let options = Options::new(1, 1, 1, 1).data_root(dir.path());
     let mut cluster = Cluster::with(options.args("--maxmemory 4mb"));
     let (mut client, before) = (cluster.client(1), cluster.rss_bytes(1));
     for first in (0..COUNT).step_by(1_000) {

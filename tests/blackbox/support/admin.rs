@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::client::{Client, Value};
+use super::client::{Client, Value, quoted};
 use super::cluster::Cluster;
 use super::poll::until;
 
@@ -148,4 +148,16 @@ pub(crate) fn coordinator(client: &mut Client, key: &str) -> usize {
         digits.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
     });
     found.unwrap_or_else(|| panic!("KV.EXPLAIN names no coordinator: {text}"))
+}
+
+/// Returns a key with the prefix `name` that `node` coordinates while all nodes are up.
+pub(crate) fn key_coordinated_by(cluster: &Cluster, node: usize, name: &str) -> String {
+    let mut client = cluster.client(node);
+    let is_first = |key: &String| {
+        let reply = client.run(&format!("KV.EXPLAIN {key}")).expect("an answer").lines();
+        let at = reply.iter().position(|line| line.trim() == "\"coordinator\"");
+        at.and_then(|at| reply.get(at + 1))
+            .is_some_and(|line| line.trim() == quoted(format!("n{node}").as_bytes()))
+    };
+    (0..1_000).map(|number| format!("{name}:{number}")).find(is_first).expect("one of them")
 }

@@ -2,6 +2,9 @@
 //!
 //! No process or file outlives its cluster, whatever the test does. A failing test prints the end of
 //! every node's log. `KVORUM_BIN` selects another binary to test than the one that cargo just built.
+//!
+//! Until the first fault, the nodes take no silence of a peer for a failure, so the load of other tests
+//! causes no election or failover. A test that runs alone has the product's timeouts from the start.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -19,6 +22,9 @@ use super::env::env_or;
 use super::links::Link;
 use super::machine::{self, Machine};
 use super::permits::{self, Permit};
+
+/// The file in a cluster's directory that exists until its first fault.
+const NO_FAULTS: &str = "no-faults";
 
 /// The processes of a cluster, and what they run on.
 #[derive(Debug)]
@@ -57,6 +63,9 @@ impl Hosts {
             }
         }
         let dir = TempDir::with_prefix("kvorum-").expect("a directory for the nodes");
+        if !permits::has_whole_machine() {
+            File::create(dir.path().join(NO_FAULTS)).expect("a file in that directory");
+        }
         let mut machines = Vec::new();
         if options.uses_machines {
             let library = machine::compile_library(dir.path());
@@ -65,6 +74,11 @@ impl Hosts {
         }
         let children = (0..count).map(|_| None).collect();
         (Hosts { children, links, machines, dir, _permit: permit }, nodes)
+    }
+
+    /// Lets the nodes detect failures by the product's timeouts from now on.
+    fn begin_faults(&self) {
+        let _ = fs::remove_file(self.dir.path().join(NO_FAULTS));
     }
 
     /// The port of the relay between two nodes (both from 0), if there is one.
@@ -98,6 +112,7 @@ impl Cluster {
         }
         command.arg("server").arg("--data-dir").arg(self.data_dir(node));
         command.args(self.server_args(node));
+        command.env("NO_FAULTS_FILE", self.hosts.dir.path().join(NO_FAULTS));
         // On a small machine the default is one thread, which hides races. A flag overrides this.
         command.env("KVORUM_THREADS", env_or("KVORUM_TEST_NODE_THREADS", 3).to_string());
         command
@@ -112,6 +127,7 @@ impl Cluster {
     pub(super) fn try_wait(&mut self, node: usize) -> Option<ExitStatus> {
         let status = self.child(node).try_wait().expect("a child can be asked")?;
         self.hosts.children[node - 1] = None;
+        self.hosts.begin_faults();
         Some(status)
     }
 
@@ -121,12 +137,14 @@ impl Cluster {
 
     /// Sends a signal to the process.
     pub(crate) fn signal(&mut self, node: usize, signal: Signal) {
+        self.hosts.begin_faults();
         let pid = Pid::from_child(self.child(node));
         kill_process(pid, signal).expect("a child of ours can be signalled");
     }
 
     /// `kill -9`: the process is gone when this returns.
     pub(crate) fn kill(&mut self, node: usize) {
+        self.hosts.begin_faults();
         let mut child = self.hosts.children[node - 1].take().expect("the node runs");
         child.kill().expect("a child of ours can be killed");
         child.wait().expect("a killed child ends");
@@ -134,6 +152,7 @@ impl Cluster {
 
     /// The machine of `node`.
     pub(crate) fn machine(&self, node: usize) -> &Machine {
+        self.hosts.begin_faults();
         let machine = self.hosts.machines.get(node - 1).expect("start the cluster on machines");
         assert!(machine.has_hosted(), "the node has not loaded the machine's library");
         machine
@@ -204,6 +223,7 @@ impl Cluster {
     /// Creates a network partition: cuts every link between the two sides. Nodes on neither side
     /// are unaffected.
     pub(crate) fn partition(&self, one: &[usize], other: &[usize]) {
+        self.hosts.begin_faults();
         assert!(!self.hosts.links.is_empty(), "start the cluster with cuttable links");
         for (from, to, link) in &self.hosts.links {
             let (from, to) = (from + 1, to + 1);
@@ -217,6 +237,7 @@ impl Cluster {
 
     /// Limits the links of `node` to `rate` bytes per second in each direction.
     pub(crate) fn throttle(&self, node: usize, rate: u64) {
+        self.hosts.begin_faults();
         assert!(!self.hosts.links.is_empty(), "start the cluster with cuttable links");
         let its = self.hosts.links.iter().filter(|link| link.0 + 1 == node || link.1 + 1 == node);
         its.for_each(|link| link.2.throttle(rate));

@@ -52,6 +52,11 @@ pub(crate) fn shared(nodes: usize) -> Permit {
     acquire(Some(nodes))
 }
 
+/// Whether the calling test is [exclusive].
+pub(crate) fn has_whole_machine() -> bool {
+    lock().granted.contains(&Claim { thread: thread::current().id(), nodes: None })
+}
+
 fn acquire(nodes: Option<usize>) -> Permit {
     let (claim, start) = (Claim { thread: thread::current().id(), nodes }, Instant::now());
     let waiter = usize::from(nodes.is_none());

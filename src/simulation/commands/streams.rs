@@ -1,8 +1,9 @@
-//! Streams on real nodes: blocking reads at each level, partitions, restarts and paging.
+//! Streams: blocking reads at each level, partitions, restarts and paging.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value, text};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
@@ -152,123 +153,149 @@ fn check_blocking_claims(options: Options, nodes: usize) {
 
 #[test]
 fn blocked_consumers_claim_entries_that_become_idle_at_each_level() {
-    check_blocking_claims(Options::new(1, 1, 1, 1), 1);
-    check_blocking_claims(Options::new(3, 3, 1, 2), 3);
-    check_blocking_claims(Options::new(3, 3, 2, 2), 3);
-    check_blocking_claims(Options::new(3, 3, 2, 2).args("--level linear"), 3);
+    simulate(|| {
+        check_blocking_claims(Options::new(1, 1, 1, 1), 1);
+        check_blocking_claims(Options::new(3, 3, 1, 2), 3);
+        check_blocking_claims(Options::new(3, 3, 2, 2), 3);
+        check_blocking_claims(Options::new(3, 3, 2, 2).args("--level linear"), 3);
+    });
 }
 
 #[test]
 fn blocking_reads_work_on_one_node() {
-    check_blocking_reads(Options::new(1, 1, 1, 1), 1);
+    simulate(|| {
+        check_blocking_reads(Options::new(1, 1, 1, 1), 1);
+    });
 }
 
 #[test]
 fn blocking_reads_work_through_each_node_at_each_level() {
-    check_blocking_reads(Options::new(3, 3, 1, 2), 3);
-    check_blocking_reads(Options::new(3, 3, 2, 2), 3);
-    check_blocking_reads(Options::new(3, 3, 2, 2).args("--level linear"), 3);
+    simulate(|| {
+        check_blocking_reads(Options::new(3, 3, 1, 2), 3);
+        check_blocking_reads(Options::new(3, 3, 2, 2), 3);
+        check_blocking_reads(Options::new(3, 3, 2, 2).args("--level linear"), 3);
+    });
 }
 
 #[test]
 fn group_delivers_the_entries_of_both_sides_after_a_partition() {
-    let cluster = Cluster::with(Options::new(3, 3, 1, 1).together().cuttable());
-    let (mut minority, mut majority) = (cluster.client(1), cluster.client(2));
-    run(&mut minority, "KV.QUORUM W 3");
-    assert_eq!(run_until_accepted(&mut minority, "XGROUP CREATE s g $ MKSTREAM"), Value::ok());
-    let mut minority = cluster.client(1);
-    cluster.partition(&[1], &[2, 3]);
-    // A write that n2 still forwarded to n1 would be uncertain, and close its connection.
-    until("n2 has noticed", SOON, || match majority.info("peers", "connected_peers") {
-        Ok(count) if count == "1" => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
-    run_until_accepted(&mut minority, "XADD s 5 f minority");
-    for words in ["XADD s 5 f twin", "XADD s 9 f majority"] {
-        run_until_accepted(&mut majority, words);
-    }
-    let read = "XREADGROUP GROUP g c NOACK STREAMS s >";
-    assert_eq!(values(&run(&mut majority, read)), ["twin", "majority"]);
+    simulate(|| {
+        let cluster = Cluster::with(Options::new(3, 3, 1, 1).together().cuttable());
+        let (mut minority, mut majority) = (cluster.client(1), cluster.client(2));
+        run(&mut minority, "KV.QUORUM W 3");
+        assert_eq!(run_until_accepted(&mut minority, "XGROUP CREATE s g $ MKSTREAM"), Value::ok());
+        let mut minority = cluster.client(1);
+        cluster.partition(&[1], &[2, 3]);
+        // A write that n2 still forwarded to n1 would be uncertain, and close its connection.
+        until("n2 has noticed", SOON, || match majority.info("peers", "connected_peers") {
+            Ok(count) if count == "1" => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+        run_until_accepted(&mut minority, "XADD s 5 f minority");
+        for words in ["XADD s 5 f twin", "XADD s 9 f majority"] {
+            run_until_accepted(&mut majority, words);
+        }
+        let read = "XREADGROUP GROUP g c NOACK STREAMS s >";
+        assert_eq!(values(&run(&mut majority, read)), ["twin", "majority"]);
 
-    cluster.heal();
-    let mut client = cluster.client(3);
-    until("both sides are merged", SOON, || match run(&mut client, "XLEN s") {
-        Value::Integer(3) => Ok(()),
-        other => Err(format!("{other:?}")),
+        cluster.heal();
+        let mut client = cluster.client(3);
+        until("both sides are merged", SOON, || match run(&mut client, "XLEN s") {
+            Value::Integer(3) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+        let late = until("the late entry is delivered", SOON, || {
+            Some(values(&run(&mut client, read)))
+                .filter(|all| !all.is_empty())
+                .ok_or("none".to_owned())
+        });
+        assert_eq!(late, ["minority"]);
+        assert_eq!(run(&mut client, read), Value::NilArray);
+        let twins: BTreeSet<_> = values(&run(&mut client, "XRANGE s 5 5")).into_iter().collect();
+        assert_eq!(twins, ["minority", "twin"].map(str::to_owned).into());
     });
-    let late = until("the late entry is delivered", SOON, || {
-        Some(values(&run(&mut client, read))).filter(|all| !all.is_empty()).ok_or("none".to_owned())
-    });
-    assert_eq!(late, ["minority"]);
-    assert_eq!(run(&mut client, read), Value::NilArray);
-    let twins: BTreeSet<_> = values(&run(&mut client, "XRANGE s 5 5")).into_iter().collect();
-    assert_eq!(twins, ["minority", "twin"].map(str::to_owned).into());
 }
 
 #[test]
 fn stream_larger_than_memory_survives_rewrite_restart_and_trim() {
-    const COUNT: usize = 24_000;
-    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 8mb"));
-    let (mut client, mut rng) = (cluster.client(1), fastrand::Rng::with_seed(1));
-    let noise: String = (0..500).map(|_| rng.alphanumeric()).collect();
-    let value = |nth: usize| format!("{nth}:{noise}");
-    for first in (1..=COUNT).step_by(1_000) {
-        let add = |nth: usize| ["XADD", "s", &nth.to_string(), "f", &value(nth)].map(str::to_owned);
-        let replies = client.pipeline((first..first + 1_000).map(|nth| add(nth).to_vec())).unwrap();
-        assert!(replies.iter().all(|reply| reply.error_code().is_none()), "{:?}", replies.last());
-    }
-    run(&mut client, "XGROUP CREATE s g 100");
-    assert_eq!(values(&run(&mut client, "XREADGROUP GROUP g c COUNT 1 STREAMS s >")), [value(101)]);
-    run(&mut client, "BGREWRITEAOF");
-    until("the log is rewritten, and chunks are on disk", SOON, || {
-        let [busy, paged] = ["aof_rewrite_in_progress", "paged_bytes"]
-            .map(|name| client.info("all", name).unwrap());
-        if busy == "0" && paged != "0" { Ok(()) } else { Err(format!("{busy}, {paged}")) }
-    });
-    cluster.kill(1);
-    cluster.restart(1);
+    simulate(|| {
+        const COUNT: usize = 24_000;
+        let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 8mb"));
+        let (mut client, mut rng) = (cluster.client(1), fastrand::Rng::with_seed(1));
+        let noise: String = (0..500).map(|_| rng.alphanumeric()).collect();
+        let value = |nth: usize| format!("{nth}:{noise}");
+        for first in (1..=COUNT).step_by(1_000) {
+            let add =
+                |nth: usize| ["XADD", "s", &nth.to_string(), "f", &value(nth)].map(str::to_owned);
+            let replies =
+                client.pipeline((first..first + 1_000).map(|nth| add(nth).to_vec())).unwrap();
+            assert!(
+                replies.iter().all(|reply| reply.error_code().is_none()),
+                "{:?}",
+                replies.last()
+            );
+        }
+        run(&mut client, "XGROUP CREATE s g 100");
+        assert_eq!(
+            values(&run(&mut client, "XREADGROUP GROUP g c COUNT 1 STREAMS s >")),
+            [value(101)]
+        );
+        run(&mut client, "BGREWRITEAOF");
+        until("the log is rewritten, and chunks are on disk", SOON, || {
+            let [busy, paged] = ["aof_rewrite_in_progress", "paged_bytes"]
+                .map(|name| client.info("all", name).unwrap());
+            if busy == "0" && paged != "0" { Ok(()) } else { Err(format!("{busy}, {paged}")) }
+        });
+        cluster.kill(1);
+        cluster.restart(1);
 
-    let mut client = cluster.client(1);
-    assert_eq!(values(&run(&mut client, "XREADGROUP GROUP g c STREAMS s 0")), [value(101)]);
-    assert_eq!(values(&run(&mut client, "XREADGROUP GROUP g c COUNT 1 STREAMS s >")), [value(102)]);
-    let backwards: Vec<_> = (8_001..=9_000).rev().map(value).collect();
-    assert_eq!(values(&run(&mut client, "XREVRANGE s 9000 - COUNT 1000")), backwards);
-    assert_eq!(run(&mut client, "XTRIM s MINID 20001"), Value::Integer(20_000));
-    cluster.kill(1);
-    cluster.restart(1);
-    let rest: Vec<_> = (20_001..=COUNT).map(value).collect();
-    assert_eq!(values(&run(&mut cluster.client(1), "XRANGE s - +")), rest);
+        let mut client = cluster.client(1);
+        assert_eq!(values(&run(&mut client, "XREADGROUP GROUP g c STREAMS s 0")), [value(101)]);
+        assert_eq!(
+            values(&run(&mut client, "XREADGROUP GROUP g c COUNT 1 STREAMS s >")),
+            [value(102)]
+        );
+        let backwards: Vec<_> = (8_001..=9_000).rev().map(value).collect();
+        assert_eq!(values(&run(&mut client, "XREVRANGE s 9000 - COUNT 1000")), backwards);
+        assert_eq!(run(&mut client, "XTRIM s MINID 20001"), Value::Integer(20_000));
+        cluster.kill(1);
+        cluster.restart(1);
+        let rest: Vec<_> = (20_001..=COUNT).map(value).collect();
+        assert_eq!(values(&run(&mut cluster.client(1), "XRANGE s - +")), rest);
+    });
 }
 
 #[test]
 fn long_stream_is_compressed_and_stays_whole_under_a_later_memory_limit() {
-    const ENTRIES: usize = 60_000;
-    let mut cluster = Cluster::start(1, 1, 1, 1);
-    let mut client = cluster.client(1);
-    let (padding, mut sum) = ("p".repeat(100), 0);
-    let add = |nth: usize| {
-        ["XADD", "s", &nth.to_string(), "f", &nth.to_string(), &padding, "v"]
-            .map(str::to_owned)
-            .to_vec()
-    };
-    client.pipeline((1..=ENTRIES).map(add)).expect("answers");
-    let await_memory = |client: &mut Client, field: &str, is_right: fn(usize) -> bool| {
-        until(field, SOON, || match client.info("memory", field).unwrap().parse().unwrap() {
-            bytes if is_right(bytes) => Ok(()),
-            bytes => Err(format!("{bytes} bytes")),
-        });
-    };
-    await_memory(&mut client, "used_memory", |bytes| bytes < ENTRIES * 40);
-    assert_eq!(run(&mut client, "XDEL s 30000"), Value::Integer(1));
-    run(&mut client, "CONFIG SET maxmemory 100mb");
-    await_memory(&mut client, "paged_bytes", |bytes| bytes > ENTRIES * 5);
-    for is_restarted in [false, true] {
-        if is_restarted {
-            cluster.kill(1);
-            cluster.restart(1);
+    simulate(|| {
+        const ENTRIES: usize = 60_000;
+        let mut cluster = Cluster::start(1, 1, 1, 1);
+        let mut client = cluster.client(1);
+        let (padding, mut sum) = ("p".repeat(100), 0);
+        let add = |nth: usize| {
+            ["XADD", "s", &nth.to_string(), "f", &nth.to_string(), &padding, "v"]
+                .map(str::to_owned)
+                .to_vec()
+        };
+        client.pipeline((1..=ENTRIES).map(add)).expect("answers");
+        let await_memory = |client: &mut Client, field: &str, is_right: fn(usize) -> bool| {
+            until(field, SOON, || match client.info("memory", field).unwrap().parse().unwrap() {
+                bytes if is_right(bytes) => Ok(()),
+                bytes => Err(format!("{bytes} bytes")),
+            });
+        };
+        await_memory(&mut client, "used_memory", |bytes| bytes < ENTRIES * 40);
+        assert_eq!(run(&mut client, "XDEL s 30000"), Value::Integer(1));
+        run(&mut client, "CONFIG SET maxmemory 100mb");
+        await_memory(&mut client, "paged_bytes", |bytes| bytes > ENTRIES * 5);
+        for is_restarted in [false, true] {
+            if is_restarted {
+                cluster.kill(1);
+                cluster.restart(1);
+            }
+            let all = values(&run(&mut cluster.client(1), "XRANGE s - +"));
+            sum += all.iter().map(|value| value.parse::<usize>().unwrap()).sum::<usize>();
         }
-        let all = values(&run(&mut cluster.client(1), "XRANGE s - +"));
-        sum += all.iter().map(|value| value.parse::<usize>().unwrap()).sum::<usize>();
-    }
-    assert_eq!(sum, ENTRIES * (ENTRIES + 1) - 2 * 30_000);
+        assert_eq!(sum, ENTRIES * (ENTRIES + 1) - 2 * 30_000);
+    });
 }
