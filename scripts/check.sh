@@ -9,6 +9,8 @@
 # needs the advisory database: `cargo install cargo-deny && cargo deny check advisories`, online.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+# Incremental compilation would slow down the first build.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL-0}
 
 step() { echo "== $*"; "$@"; }
 step scripts/lint.sh

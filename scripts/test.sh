@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Every test there is, from a bare Debian or Ubuntu with cargo to the last assertion: installs what
-# is missing, asks Redis whether the blessed transcripts are right, plays real clients, and then
-# runs cargo's tests, whose closing lines end the output. Before those it prints the slowest tests
+# is missing, asks Redis whether the blessed transcripts are right, and then plays real clients
+# beside cargo's tests, whose closing lines end the output. Before those it prints the slowest tests
 # and the time of each stage.
 #
 #   scripts/test.sh [ARGUMENTS OF CARGO TEST…]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/stages.sh
+# Incremental compilation would slow down the first build.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL-0}
 
 command -v cargo >/dev/null || { echo "test.sh: cargo is missing (https://rustup.rs)" >&2; exit 1; }
 
@@ -52,11 +54,14 @@ step 'build' cargo test --quiet --no-run --tests --test bless
 wait "$installer" || true
 step 'transcripts against Redis' scripts/bless.sh
 # A plain `cargo build` would resolve other features and compile the crates once more.
-step 'real clients' env KVORUM_BIN="${KVORUM_BIN:-$target/debug/kvorum}" scripts/clients.sh
+stage 'real clients' env KVORUM_BIN="${KVORUM_BIN:-$target/debug/kvorum}" scripts/clients.sh \
+  >"$timings/clients" 2>&1 &
+clients=$!
 echo '== cargo test'
 status=0
 KVORUM_TEST_WAITS=$timings/waits cargo_tests "$@" | python3 scripts/timings.py "$timings" || status=$?
+wait "$clients" || { cat "$timings/clients"; failed+=('real clients'); }
 
-# Nothing is printed after cargo's own closing lines unless something before them failed.
-[[ ${#failed[@]} == 0 ]] || { printf 'test.sh: FAILED before cargo test: %s\n' "${failed[@]}"; exit 1; }
+# Nothing is printed after cargo's own closing lines unless another stage has failed.
+[[ ${#failed[@]} == 0 ]] || { printf 'test.sh: FAILED beside cargo test: %s\n' "${failed[@]}"; exit 1; }
 exit "$status"
