@@ -61,7 +61,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "listener",
         ],
     ),
-    ("storage", &["log", "node_state", "store", "load", "compaction", PARENT]),
+    ("storage", &["allocator", "log", "node_state", "store", "load", "compaction", PARENT]),
 ];
 
 /// The upward imports that are allowed: a path prefix, and the sublayer that it may use.

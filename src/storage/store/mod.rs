@@ -141,7 +141,7 @@ use table::{
 use unreported_reads::UnreportedReads;
 use vnode_log::VnodeLog;
 use vnode_read::VnodeRead;
-pub(super) use vnode_state::VnodeState;
+use vnode_state::VnodeState;
 use vnode_write::VnodeWrite;
 
 /// Approximate minimum memory per key: its block and its table slot.

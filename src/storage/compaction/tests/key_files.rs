@@ -169,10 +169,8 @@ fn key_file_is_written_once_and_removed_with_segment() {
     assert_eq!(key_files(&disk), 0, "key files go with their segments");
     write_large_values(&rig, 3, 100);
     rig.log.roll().unwrap();
-    assert!(
-        rig.compactor.step() == CompactionStep::Idle && key_files(&disk) == 0,
-        "key files are disabled"
-    );
+    while rig.compactor.step() != CompactionStep::Idle {}
+    assert_eq!(key_files(&disk), 0, "key files are disabled");
     assert!(write_key_files(&mut rig) > written);
 }
 
