@@ -218,7 +218,12 @@ impl Log {
         let parity = if_exists(self.disk().open(&path))?;
         let head = parity.as_deref().map(ParityHead::read).transpose()?.flatten();
         let check = match parity.as_deref().zip(head) {
-            Some((_, head)) if head.covered <= offset => ParityCheck::End,
+            // Within a window, the last call has reached the end. The segment may have grown since.
+            Some((_, head))
+                if head.covered <= offset || !offset.is_multiple_of(head.group_size()) =>
+            {
+                ParityCheck::End
+            }
             Some((parity, head)) => {
                 let end = head.covered.min(offset + head.group_size());
                 let mut window = vec![0; head.window as usize];
@@ -445,6 +450,22 @@ mod tests {
             5_000..5_001,
             5_002 + WINDOW_SIZE_MAX as usize..5_003 + WINDOW_SIZE_MAX as usize
         ]));
+    }
+
+    #[test]
+    fn parity_that_grows_while_it_is_verified_is_not_damaged() {
+        let options = Options { segment_size: 8 << 20, fsync: FsyncPolicy::No };
+        let log = Log::open(Arc::new(SimDisk::default()), "/log".into(), LAYOUT, options).unwrap();
+        log.start(Hlc::ZERO).unwrap();
+        let grow = |byte: u8| {
+            log.append(VnodeId(1), FrameKind::State, |out| out.extend_from_slice(&[byte; 9_000]));
+            log.sync().unwrap();
+            while log.extend_parity(0).unwrap() {}
+        };
+        grow(1);
+        let Ok(ParityCheck::Intact(end)) = log.verify_parity((0, 1), 0) else { panic!() };
+        grow(2);
+        assert!(matches!(log.verify_parity((0, 1), end), Ok(ParityCheck::End)));
     }
 
     #[test]
