@@ -62,9 +62,9 @@ fn deletes_free_the_disks_that_writes_have_filled() {
 #[test]
 fn deletes_free_a_disk_whose_oldest_key_is_larger_than_the_reserve() {
     simulate(|| {
-        for &(nodes, level) in &SETUPS[..3] {
+        for (nodes, level) in SETUPS {
             let cluster = level.start(nodes, "--segment-size 1mb --lanes 1");
-            (1..=nodes).for_each(|it| cluster.set_disk_space(it, Some(30 << 20)));
+            (1..=nodes).for_each(|it| cluster.set_disk_space(it, Some(40 << 20)));
             (0..160).for_each(|_| {
                 drop(run(&cluster, 1, &format!("RPUSH list {}", random_text(50_000))))
             });
@@ -82,7 +82,7 @@ fn deletes_free_a_disk_whose_oldest_key_is_larger_than_the_reserve() {
 #[test]
 fn expiry_of_all_keys_frees_full_disks() {
     simulate(|| {
-        for &(nodes, level) in &SETUPS[..3] {
+        for (nodes, level) in SETUPS {
             let cluster = level.start(nodes, "--segment-size 1mb --lanes 1");
             (1..=nodes).for_each(|it| cluster.set_disk_space(it, Some(48 << 20)));
             let script = "for i = 1, 50 do \
