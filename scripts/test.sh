@@ -35,11 +35,12 @@ STAGE_TIMES=$timings/stages
 failed=()
 step() { stage "$@" || failed+=("$1"); }
 
-# End-to-end tests mostly wait. Simulations have their own clock, so they take the idle time.
+# End-to-end tests mostly wait. Simulations have their own clock, so they take the idle time, but
+# keep a share of a machine that has none.
 cargo_tests() {
   local run=(cargo test --no-fail-fast --config "target.'cfg(all())'.runner = 'scripts/run_test_binary.sh'")
   [[ $# == 0 ]] || { "${run[@]}" --tests "$@"; return; }
-  nice -n 19 "${run[@]}" --lib -- simulation:: >"$timings/simulations" 2>&1 &
+  nice -n 5 "${run[@]}" --lib -- simulation:: >"$timings/simulations" 2>&1 &
   local simulations=$! status=0
   "${run[@]}" --tests -- --skip simulation:: || status=$?
   wait "$simulations" || status=$?

@@ -98,8 +98,13 @@ impl Cluster {
         self.try_wait(node).expect("a killed process is gone");
     }
 
+    /// No fault waits until it is noticed here: the seed decides each race, and load does not.
     pub(crate) fn freeze(&mut self, node: usize) {
         self.signal(node, Signal::STOP);
+    }
+
+    pub(crate) fn freeze_unnoticed(&mut self, node: usize) {
+        self.freeze(node);
     }
 
     /// Everything that `node` has logged, across restarts.

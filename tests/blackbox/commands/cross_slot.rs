@@ -185,7 +185,7 @@ fn money_is_neither_made_nor_lost_when_any_node_is_killed_or_frozen() {
                 transfers.await_progress(100);
                 cluster.restart(node);
                 bank.await_sum(&cluster, &all, "after a kill");
-                cluster.freeze(node);
+                cluster.freeze_unnoticed(node);
                 transfers.await_progress(100);
                 cluster.resume(node);
                 bank.await_sum(&cluster, &all, "after a node was frozen");

@@ -224,7 +224,7 @@ fn unconfirmed_run_acknowledges_none_of_its_writes() {
     let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
     let mut client = cluster.client(1);
     assert_eq!(client.run("RPUSH jobs a").expect("an answer"), Value::Integer(1));
-    [2, 3].into_iter().for_each(|node| cluster.freeze(node));
+    [2, 3].into_iter().for_each(|node| cluster.freeze_unnoticed(node));
     let script = "EVAL return(redis.call('INCR',KEYS[1])) 1 c";
     let requests = ["SET a 1", "PING", "MULTI", "SADD b x", "EXEC", "BRPOP jobs 1", script];
     let replies = client.pipeline(requests.map(|words| args_for_key(words, ""))).expect("answers");

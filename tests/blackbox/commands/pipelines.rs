@@ -138,8 +138,8 @@ fn write_group_replies_to_each_write_and_acknowledges_none_without_quorum() {
     assert_eq!(waiter.receive().expect("an answer").last_string(), Some(&b"a"[..]));
     assert_eq!(read_stat(&mut client, "total_error_replies") - errors, 2);
 
-    cluster.freeze(2);
-    cluster.freeze(3);
+    cluster.freeze_unnoticed(2);
+    cluster.freeze_unnoticed(3);
     let replies = client.pipeline(all("SET a 1, SET b 2, SET c 3, ECHO last")).expect("answers");
     let has_failed =
         |reply: &Value| reply.error_code() == Some("UNCERTAIN") || reply.is_rejection();

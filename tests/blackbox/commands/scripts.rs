@@ -87,8 +87,8 @@ fn keyless_requests_at_quorum_run_only_while_a_quorum_answers() {
     assert_keyless_requests_run(&cluster);
 
     // The coordinator has not noticed yet, and must not answer from its own copy.
-    cluster.freeze(2);
-    cluster.freeze(3);
+    cluster.freeze_unnoticed(2);
+    cluster.freeze_unnoticed(3);
     let read = ["EVAL_RO", "return redis.call('get', ARGV[1])", "0", "stock:1"];
     let reply = cluster.client(1).call(&read).expect("an answer");
     assert!(reply.is_rejection(), "{reply:?}");

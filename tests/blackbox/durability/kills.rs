@@ -74,7 +74,7 @@ impl KillLoop {
         // Kill anywhere within a pipeline, not always at its end.
         let pause = Duration::from_micros(self.draw(if is_compacting { 40_000 } else { 3_000 }));
         spin_for(pause);
-        victims.iter().for_each(|&node| self.cluster.kill(node));
+        victims.iter().for_each(|&node| self.cluster.kill_unnoticed(node));
         self.kills += victims.len();
         if victims.len() < nodes.len() {
             await_batches(&work, work.batches() + 40);
@@ -93,7 +93,7 @@ impl KillLoop {
             let pause = Duration::from_micros(self.draw(60_000));
             victims.iter().for_each(|&node| self.cluster.launch(node));
             spin_for(pause);
-            victims.iter().for_each(|&node| self.cluster.kill(node));
+            victims.iter().for_each(|&node| self.cluster.kill_unnoticed(node));
             self.kills += victims.len();
         }
         let start = Instant::now();

@@ -61,7 +61,7 @@ fn assert_undone_whole(nodes: usize, fill: &str, command: &str, count: &str) {
     assert_eq!(client.run("SET {t}other 1").unwrap(), Value::ok());
     let reply = client.run(command).expect("an answer");
     assert!(reply.error_code().is_none() && !reply.is_nil(), "{command}: {reply:?}");
-    (1..=nodes).rev().for_each(|node| cluster.kill(node));
+    (1..=nodes).rev().for_each(|node| cluster.kill_unnoticed(node));
     tear(&cluster.data_dir(nodes));
     cluster.restart(nodes);
 

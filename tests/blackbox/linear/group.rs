@@ -134,7 +134,7 @@ pub(super) fn make_leader(cluster: &mut Cluster, voters: &[usize], node: usize) 
         }
         // The successor is the follower with the longest log.
         let rival = *voters.iter().find(|&&one| one != leader && one != node).expect("three");
-        cluster.freeze(rival);
+        cluster.freeze_unnoticed(rival);
         let replies = ["INCR transfers", "KV.LINEAR TRANSFER"]
             .map(|words| connect(cluster, leader).run(words));
         cluster.resume(rival);

@@ -37,7 +37,10 @@ fn followers_that_forward_reads_survive_the_death_of_the_leader() {
             started.wait();
             // The followers go on in the middle of their work, and write to the link before they
             // read from it.
-            [leader].into_iter().chain(others(leader)).for_each(|node| cluster.freeze(node));
+            [leader]
+                .into_iter()
+                .chain(others(leader))
+                .for_each(|node| cluster.freeze_unnoticed(node));
             cluster.kill(leader);
             others(leader).into_iter().for_each(|node| cluster.resume(node));
             is_over.store(true, Ordering::SeqCst);
@@ -81,9 +84,9 @@ fn leader_that_was_paused_with_its_clocks_serves_no_stale_read() {
     assert_eq!(run(&cluster, leader, "SET key old"), Value::ok());
     let mut clients = ["GET key", "SET key lost NX", "INCR counter"]
         .map(|words| (words, connect(&cluster, leader)));
-    cluster.freeze(leader);
+    cluster.freeze_unnoticed(leader);
     let frozen_at = Instant::now();
-    cluster.partition(&[leader], &others(leader));
+    cluster.partition_unnoticed(&[leader], &others(leader));
     let successor = await_leader(&cluster, &others(leader));
     assert_eq!(run(&cluster, successor, "DEL key"), Value::Integer(1));
     for (words, client) in &mut clients {

@@ -297,7 +297,7 @@ fn member_that_never_returns_from_a_power_cut_is_given_up() {
     drill.await_replication();
     assert_eq!(client.run("SET last write").unwrap(), Value::ok());
     assert_eq!(client.run("WAITAOF 1 2 0").unwrap().error_code(), None);
-    (1..=3).for_each(|node| drill.cluster.freeze(node));
+    (1..=3).for_each(|node| drill.cluster.freeze_unnoticed(node));
     (1..=3).for_each(|node| drill.cluster.cut_power(node));
     [1, 3].into_iter().for_each(|node| drill.cluster.launch(node));
     drill.await_symptom(&["n1 is not ready: it waits for n2", "n3 waits too."]);

@@ -151,7 +151,7 @@ fn cluster_restored_from_snapshots_serves_them_after_recover() {
     let (exit, output) = cluster.tool(1, &["cluster", "recover"]);
     assert!(!exit.success() && output.contains("there is a leader"), "{output}");
     assert_eq!(run(&mut cluster.client(1), "FLUSHALL"), Value::ok());
-    (1..=3).for_each(|node| cluster.kill(node));
+    (1..=3).for_each(|node| cluster.kill_unnoticed(node));
     for node in 1..=3 {
         restore(&cluster, node);
         let (exit, report) = tool(&["log", "verify"], &cluster.data_dir(node));
@@ -209,7 +209,7 @@ fn log_of_a_group_is_compacted_on_request_and_when_idle() {
         await_number(&mut cluster.client(node), "aof_rewrites", |count| count == 1);
         assert!(is_small(number(&mut cluster.client(node), "aof_current_size")));
     }
-    (1..=3).for_each(|node| cluster.kill(node));
+    (1..=3).for_each(|node| cluster.kill_unnoticed(node));
     (1..=3).for_each(|node| cluster.launch(node));
     cluster.await_all();
     assert_filled(&mut cluster.client(2), 20, 9);

@@ -97,7 +97,7 @@ fn collections_larger_than_memory_are_repaired_compacted_and_recovered() {
             if running == "0" { Ok(()) } else { Err(running) }
         });
     }
-    (1..=3).for_each(|node| cluster.kill(node));
+    (1..=3).for_each(|node| cluster.kill_unnoticed(node));
     (1..=3).for_each(|node| cluster.launch(node));
     cluster.await_all();
     (1..=3).for_each(|node| check(&cluster, node, 1_500, LEN + 3_000));

@@ -5,6 +5,7 @@
 //!
 //! Until the first fault, the nodes take no silence of a peer for a failure, so the load of other tests
 //! causes no election or failover. A test that runs alone has the product's timeouts from the start.
+//! A kill, a freeze and a partition return once the other nodes have noticed them.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -30,6 +31,7 @@ const NO_FAULTS: &str = "no-faults";
 #[derive(Debug)]
 pub(super) struct Hosts {
     children: Vec<Option<Child>>,
+    frozen: Vec<usize>,
     /// Source node, target node (both from 0) and their relay. Empty unless links are cuttable.
     links: Vec<(usize, usize, Link)>,
     /// One for each node, or none.
@@ -73,7 +75,7 @@ impl Hosts {
             machines.extend((1..=count).map(new));
         }
         let children = (0..count).map(|_| None).collect();
-        (Hosts { children, links, machines, dir, _permit: permit }, nodes)
+        (Hosts { children, frozen: Vec::new(), links, machines, dir, _permit: permit }, nodes)
     }
 
     /// Lets the nodes detect failures by the product's timeouts from now on.
@@ -94,6 +96,7 @@ impl Cluster {
         let errors = log.try_clone().expect("a second handle of the log");
         let mut command = self.command(node);
         command.stdin(Stdio::null()).stdout(log).stderr(errors);
+        self.hosts.frozen.retain(|&other| other != node);
         self.hosts.children[node - 1] = Some(command.spawn().expect("the program starts"));
     }
 
@@ -123,6 +126,14 @@ impl Cluster {
         self.hosts.children[node - 1].is_some()
     }
 
+    pub(super) fn is_running(&self, node: usize) -> bool {
+        self.is_started(node) && !self.hosts.frozen.contains(&node)
+    }
+
+    fn await_noticed_by_all(&self, lost: usize) {
+        self.await_noticed(&Vec::from_iter(1..=self.nodes.len()), &[lost]);
+    }
+
     /// The exit status of a started node, if it has ended.
     pub(super) fn try_wait(&mut self, node: usize) -> Option<ExitStatus> {
         let status = self.child(node).try_wait().expect("a child can be asked")?;
@@ -140,10 +151,21 @@ impl Cluster {
         self.hosts.begin_faults();
         let pid = Pid::from_child(self.child(node));
         kill_process(pid, signal).expect("a child of ours can be signalled");
+        match signal {
+            Signal::STOP => self.hosts.frozen.push(node),
+            Signal::CONT => self.hosts.frozen.retain(|&other| other != node),
+            _ => {}
+        }
     }
 
-    /// `kill -9`: the process is gone when this returns.
+    /// `kill -9`.
     pub(crate) fn kill(&mut self, node: usize) {
+        self.kill_unnoticed(node);
+        self.await_noticed_by_all(node);
+    }
+
+    /// Returns as soon as the process is gone.
+    pub(crate) fn kill_unnoticed(&mut self, node: usize) {
         self.hosts.begin_faults();
         let mut child = self.hosts.children[node - 1].take().expect("the node runs");
         child.kill().expect("a child of ours can be killed");
@@ -173,10 +195,15 @@ impl Cluster {
         self.hosts.machines[node - 1].cut_power(&dir, &mut fastrand::Rng::with_seed(node as u64));
     }
 
-    /// Freezes the process with SIGSTOP: its sockets stay open and silent. The signal reaches one
-    /// thread first and the others keep running until that one is scheduled, so this waits until
-    /// all have stopped.
+    /// Freezes the process with SIGSTOP: its sockets stay open and silent.
     pub(crate) fn freeze(&mut self, node: usize) {
+        self.freeze_unnoticed(node);
+        self.await_noticed_by_all(node);
+    }
+
+    /// Returns as soon as all threads have stopped. The signal reaches one of them first, and the
+    /// others keep running until that one is scheduled.
+    pub(crate) fn freeze_unnoticed(&mut self, node: usize) {
         self.signal(node, Signal::STOP);
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         let status = waitid(WaitId::Pid(Pid::from_child(self.child(node))), options);
@@ -223,6 +250,13 @@ impl Cluster {
     /// Creates a network partition: cuts every link between the two sides. Nodes on neither side
     /// are unaffected.
     pub(crate) fn partition(&self, one: &[usize], other: &[usize]) {
+        self.partition_unnoticed(one, other);
+        self.await_noticed(one, other);
+        self.await_noticed(other, one);
+    }
+
+    /// Returns as soon as the links are cut.
+    pub(crate) fn partition_unnoticed(&self, one: &[usize], other: &[usize]) {
         self.hosts.begin_faults();
         assert!(!self.hosts.links.is_empty(), "start the cluster with cuttable links");
         for (from, to, link) in &self.hosts.links {

@@ -8,6 +8,7 @@ pub(crate) mod admin;
 pub(crate) mod bank;
 pub(crate) mod client;
 pub(crate) mod cluster;
+mod detection;
 pub(crate) mod dev_cluster;
 pub(crate) mod disk_delay;
 pub(crate) mod divergence;

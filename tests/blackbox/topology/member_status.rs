@@ -65,7 +65,7 @@ fn frozen_member_is_declared_dead_and_returns_automatically() {
     let _machine = permits::exclusive();
     let cluster = &mut Cluster::start(3, 3, 1, 2);
     await_all_up(cluster, 3);
-    cluster.freeze(3);
+    cluster.freeze_unnoticed(3);
     for at in [1, 2] {
         await_field(cluster, at, 3, "state", "down", DETECTION_TIMEOUT);
         await_field(cluster, at, 3, "gossip", "confirmed", DETECTION_TIMEOUT);
@@ -90,7 +90,7 @@ fn killed_member_is_down_at_once_and_stopped_member_has_left() {
     let _machine = permits::exclusive();
     let cluster = &mut Cluster::start(3, 3, 1, 2);
     await_all_up(cluster, 3);
-    cluster.kill(3);
+    cluster.kill_unnoticed(3);
     for at in [1, 2] {
         let took = await_field(cluster, at, 3, "state", "down", DETECTION_TIMEOUT);
         assert!(took < Duration::from_secs(2), "refused connections reveal the crash: {took:?}");
