@@ -14,6 +14,8 @@ from bench.subjects.one import COMMANDS
 
 def needed_programs(options: Options, name: str) -> set[str]:
     names = {"kvorum", *SUBJECTS[name].programs.split(), *(options.peers if name == "one" else [])}
+    if name == "documents" and options.json_module:
+        names.add("valkey")
     return names | {"old"} if options.old else names
 
 

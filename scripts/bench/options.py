@@ -120,6 +120,7 @@ def parse(summaries: dict[str, str], commands: Collection[str]) -> Options:
     add("--peers", type=list_of(["valkey", "redis"]), default="valkey,redis", metavar="LIST",
         help="one: the servers to compare with (%(default)s)")
     add("--commands", type=list_of(commands), metavar="LIST", help="one: only these, as in set,get")
+    add("--json-module", metavar="FILE", help="documents: also Valkey with this valkey-json")
     add("--pipeline", type=count, metavar="N", help="patterns, programs, sweep: the depth (16)")
     add("--clients-at", choices=("leader", "follower"), help="linear, etcd, replays (leader)")
     add("--trials", type=count, metavar="N", help="failover: faults of each kind (21, quick: 5)")

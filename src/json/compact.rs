@@ -107,11 +107,17 @@ impl<'a> TextCompactor<'a> {
     fn container(&mut self, close: u8, depth: usize) -> Option<()> {
         self.at += 1;
         let (outer_names, mut has_more) = (self.names.len(), self.peek()? != close);
+        let mut rewritten_names = Vec::new();
         while has_more {
             if close == b'}' {
                 let start = self.peek().map(|_| self.at)?;
-                // Escapes could hide a repeated name.
-                self.string()?.then(|| self.names.push(&self.text[start..self.at]))?;
+                if self.string()? {
+                    self.names.push(&self.text[start..self.at]);
+                } else {
+                    let name = reprint(&self.text[start..self.at]).ok()?;
+                    self.replace_from(start, &name);
+                    rewritten_names.push(name);
+                }
                 self.accept(b':')?;
             }
             self.count.add(1).ok()?;
@@ -119,11 +125,20 @@ impl<'a> TextCompactor<'a> {
             has_more = self.accept(b',').is_some();
         }
         let names = &mut self.names[outer_names..];
-        names.sort_unstable_by_key(|name| (name.len(), name[1], *name));
-        let are_distinct = names.windows(2).all(|pair| pair[0] != pair[1]);
+        let is_valid = if rewritten_names.is_empty() {
+            are_distinct(names)
+        } else {
+            let rewritten = rewritten_names.iter().map(Vec::as_slice);
+            are_distinct(&mut Vec::from_iter(rewritten.chain(names.iter().copied())))
+        };
         self.names.truncate(outer_names);
-        self.accept(close).filter(|()| are_distinct)
+        self.accept(close).filter(|()| is_valid)
     }
+}
+
+fn are_distinct(names: &mut [&[u8]]) -> bool {
+    names.sort_unstable_by_key(|name| (name.len(), name[1], *name));
+    names.windows(2).all(|pair| pair[0] != pair[1])
 }
 
 /// Whether this is a keyword, or a number that is printed as it is. A double keeps 15 digits.

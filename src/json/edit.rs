@@ -1,322 +1,397 @@
-//! Changes a tree at the matches of a path.
+//! Changes a document at the matches of a path, by splices of its text.
 //!
-//! Matches are located by positions, which a change of a container around them would shift. So the
-//! deepest are changed first. After an error the tree may be half changed, and must be dropped.
+//! A path that names one value is edited in the text, so it costs what it touches. For any other,
+//! the value that has all its matches is parsed, [edited as a tree](crate::tree_edit) and printed.
+//! After an error the editor must be dropped.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::ops::Range;
 
+use crate::document::{Container, Document, Place};
 use crate::error::JsonError;
-use crate::limits::{DEPTH_MAX, DOCUMENT_SIZE_MAX, Extent, VALUES_MAX, WorkBudget};
-use crate::parse::parse_elements;
-use crate::path::select::{ValueLocation, find_locations, position_of};
+use crate::index::TextIndex;
+use crate::limits::{DOCUMENT_SIZE_MAX, VALUES_MAX, WorkBudget};
+use crate::new_value::NewValue;
 use crate::path::{JsonPath, PathStep};
-use crate::value::{Json, JsonNumber, spend_on_sorting};
+use crate::print::{document_text, quoted};
+use crate::splice::Splice;
+use crate::tree_edit::{
+    EditResults, PutMode, TreeEditor, insertion_position, kept_positions, merge_patch,
+    nearest_position, split_new_member,
+};
+use crate::value::{Arithmetic, Json, JsonNumber};
 
-/// What a write does to the matches of its path, and whether it may add a member instead.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PutMode {
-    /// Replaces or adds.
-    Set,
-    /// Only adds.
-    IfAbsent,
-    /// Only replaces.
-    IfPresent,
-    /// Applies a merge patch (RFC 7396), or adds.
-    Merge,
-}
-
-/// A result for each match; `None` for one of another type than the edit needs.
-pub type EditResults<T> = Result<Vec<Option<T>>, JsonError>;
+/// Each splice may move the whole text, so a request with more changes uses a tree.
+pub const SPLICED_CHANGES_MAX: usize = 32;
 
 /// A document that a request changes.
 #[derive(Debug)]
 pub struct DocumentEditor<'a> {
-    /// The document as it is now.
-    pub root: Json<'a>,
-    /// Whether an edit has applied to a match.
-    pub is_changed: bool,
+    /// The text after the first `applied` splices. It is copied only if a later change needs them.
+    text: Cow<'a, [u8]>,
+    index: Cow<'a, TextIndex>,
+    applied: usize,
     budget: &'a WorkBudget,
-    added: Extent,
-}
-
-fn value_at<'v, 'a>(root: &'v mut Json<'a>, location: &[u32]) -> &'v mut Json<'a> {
-    let child = |value: &'v mut Json<'a>, &at: &u32| value.child_mut(at as usize);
-    location.iter().try_fold(root, child).expect("no container around a match has changed")
+    splices: Vec<Splice>,
+    /// The size of the text after all splices.
+    size: usize,
+    /// Whether an edit has applied to a match.
+    is_changed: bool,
 }
 
 impl<'a> DocumentEditor<'a> {
-    /// Starts to edit `root`.
-    pub fn new(root: Json<'a>, budget: &'a WorkBudget) -> DocumentEditor<'a> {
-        DocumentEditor { root, is_changed: false, budget, added: Extent::default() }
-    }
-
-    fn locate(&self, steps: &[PathStep<'_>]) -> Result<Vec<ValueLocation>, JsonError> {
-        find_locations(steps, &self.root, self.budget)
-    }
-
-    /// The matches that are in no other match, each once, in document order.
-    fn locate_outermost(&self, path: &JsonPath<'_>) -> Result<Vec<ValueLocation>, JsonError> {
-        let mut locations = self.locate(&path.steps)?;
-        locations.sort_unstable();
-        locations.dedup_by(|next, kept| next.starts_with(kept));
-        Ok(locations)
-    }
-
-    /// Calls `edit` on each location. Where it has a result, it has added at most `growth`.
-    fn edit_each<T>(
-        &mut self,
-        locations: &[ValueLocation],
-        growth: Extent,
-        mut edit: impl FnMut(&mut Json<'a>) -> Result<Option<T>, JsonError>,
-    ) -> EditResults<T> {
-        let mut order = Vec::from_iter(0..locations.len());
-        order.sort_by_key(|&nth| Reverse(locations[nth].len()));
-        let mut results = Vec::from_iter(locations.iter().map(|_| None));
-        for nth in order {
-            results[nth] = edit(value_at(&mut self.root, &locations[nth]))?;
-            if results[nth].is_some() {
-                self.record_change(locations[nth].len(), growth)?;
-            }
+    /// Starts to edit a document.
+    pub fn new(Document { text, index, budget }: Document<'a>) -> DocumentEditor<'a> {
+        DocumentEditor {
+            text: Cow::Borrowed(text),
+            index: Cow::Borrowed(index),
+            applied: 0,
+            budget,
+            splices: Vec::new(),
+            size: text.len(),
+            is_changed: false,
         }
-        Ok(results)
     }
 
-    /// Stops an edit of many matches long before its result is printed and measured.
-    fn record_change(&mut self, depth: usize, growth: Extent) -> Result<(), JsonError> {
-        self.is_changed = true;
-        self.added.values += growth.values;
-        self.added.text_size += growth.text_size;
-        if depth + growth.depth > DEPTH_MAX {
-            return Err(JsonError::TooDeep);
-        }
-        if self.added.values > VALUES_MAX || self.added.text_size > DOCUMENT_SIZE_MAX {
+    /// The size of the document's text as it is now.
+    pub const fn size(&self) -> usize {
+        self.size
+    }
+
+    /// The changes, if an edit has applied. They may leave the text as it was.
+    pub fn finish(mut self) -> Result<Option<Vec<Splice>>, JsonError> {
+        // A value takes two bytes with its comma, and an added one at least one added byte.
+        let added: usize = self.splices.iter().map(|splice| splice.added.len()).sum();
+        let may_exceed = |index: &TextIndex, added: usize| {
+            index.value_count().is_none_or(|count| count + added > VALUES_MAX)
+        };
+        if self.size / 2 > VALUES_MAX
+            && may_exceed(&self.index, added)
+            && may_exceed(&TextIndex::of(self.document().text), 0)
+        {
             return Err(JsonError::TooLarge);
         }
-        self.budget.spend(growth.steps())
+        Ok(self.is_changed.then_some(self.splices))
+    }
+
+    /// The document as it is now.
+    fn document(&mut self) -> Document<'_> {
+        let pending = &self.splices[self.applied..];
+        if !pending.is_empty() {
+            pending.iter().for_each(|splice| splice.apply_to(self.text.to_mut()));
+            self.index.to_mut().update(&self.text, pending);
+            self.applied = self.splices.len();
+        }
+        Document { text: &self.text, index: &self.index, budget: self.budget }
+    }
+
+    fn splice(&mut self, removed: Range<usize>, added: Vec<u8>) -> Result<(), JsonError> {
+        let splice = Splice { removed, added };
+        self.size = splice.size_after(self.size).ok_or(JsonError::Damaged)?;
+        self.is_changed = true;
+        self.splices.push(splice);
+        if self.size > DOCUMENT_SIZE_MAX { Err(JsonError::TooLarge) } else { Ok(()) }
+    }
+
+    /// Replaces the value at `start` by this text.
+    fn replace(&mut self, start: usize, text: Vec<u8>) -> Result<(), JsonError> {
+        let document = self.document();
+        let span = if start == 0 { 0..document.text.len() } else { document.span(start)? };
+        let Splice { removed, added } = Splice::between(start, &document.text[span], text);
+        self.splice(removed, added)
+    }
+
+    /// Runs `edit` on the tree of the value at `place`. It gets `new` back, so that the tree may
+    /// borrow from that.
+    fn edit_tree<N: ?Sized, T>(
+        &mut self,
+        place: Place,
+        new: &N,
+        edit: impl for<'t> FnOnce(&mut TreeEditor<'t>, &'t N) -> Result<T, JsonError>,
+    ) -> Result<T, JsonError> {
+        let document = self.document();
+        let mut tree = TreeEditor::new(document.parse(place.start)?, place, document.budget);
+        let result = edit(&mut tree, new)?;
+        let text = tree.is_changed.then(|| document_text(&tree.root, 0)).transpose()?;
+        drop(tree);
+        text.map_or(Ok(()), |text| self.replace(place.start, text)).map(|()| result)
+    }
+
+    /// Calls `in_text` with the only match of `path` and its first byte, if that is a container or a
+    /// string. Otherwise calls `in_tree` with the steps that are left.
+    fn edit<N: ?Sized, T>(
+        &mut self,
+        (path, new): (&JsonPath<'_>, &N),
+        in_text: impl FnOnce(&mut Self, Place, u8) -> Result<Option<T>, JsonError>,
+        in_tree: impl for<'t> FnOnce(&mut TreeEditor<'t>, &[PathStep<'_>], &'t N) -> EditResults<T>,
+    ) -> EditResults<T> {
+        let document = self.document();
+        let Some((place, steps)) = document.descend(&path.steps)? else { return Ok(Vec::new()) };
+        match (document.first_byte(place.start), steps) {
+            (Some(first @ (b'[' | b'{' | b'"')), []) => Ok(vec![in_text(self, place, first)?]),
+            _ => self.edit_tree(place, new, |tree, new| in_tree(tree, steps, new)),
+        }
+    }
+
+    /// The same for an edit of arrays.
+    fn edit_arrays<N: ?Sized, T>(
+        &mut self,
+        path_and_new: (&JsonPath<'_>, &N),
+        in_text: impl FnOnce(&mut Self, Container, Place) -> Result<T, JsonError>,
+        in_tree: impl for<'t> FnOnce(&mut TreeEditor<'t>, &[PathStep<'_>], &'t N) -> EditResults<T>,
+    ) -> EditResults<T> {
+        let in_array = |editor: &mut Self, place: Place, first| {
+            let array = (first == b'[').then(|| editor.document().container(place.start));
+            array.map(|array| in_text(editor, array?, place)).transpose()
+        };
+        self.edit(path_and_new, in_array, in_tree)
+    }
+
+    /// The start of the item at a position that `container` has.
+    fn item(&mut self, container: Container, position: usize) -> Result<usize, JsonError> {
+        self.document().item(container.open, position)?.ok_or(JsonError::Damaged)
+    }
+
+    /// Removes the adjacent items of a container that have these bytes, and one comma.
+    fn remove(&mut self, items: Range<usize>) -> Result<(), JsonError> {
+        let is_comma = |at| self.text.get(at) == Some(&b',');
+        let removed = match (is_comma(items.start - 1), is_comma(items.end)) {
+            (true, _) => items.start - 1..items.end,
+            (false, has_next) => items.start..items.end + usize::from(has_next),
+        };
+        self.splice(removed, Vec::new())
+    }
+
+    /// Adds items to the end of a container.
+    fn push(&mut self, container: Container, items: &[&[u8]]) -> Result<(), JsonError> {
+        let mut added = Vec::from_iter((container.len > 0).then_some(b','));
+        items.iter().for_each(|part| added.extend_from_slice(part));
+        self.splice(container.close..container.close, added)
+    }
+
+    fn push_member(&mut self, object: Place, name: &str, value: &[u8]) -> Result<(), JsonError> {
+        let object = self.document().container(object.start)?;
+        self.push(object, &[&quoted(name), b":", value])
+    }
+
+    /// Removes an element or a member. As in Redis, the last member takes the place of a removed one.
+    fn remove_child(&mut self, child: Place) -> Result<(), JsonError> {
+        let document = self.document();
+        let item = child.item..document.span(child.start)?.end;
+        if child.is_element() || document.first_byte(item.end) != Some(b',') {
+            return self.remove(item);
+        }
+        let object = document.container(child.parent)?;
+        let last = self.item(object, object.len - 1)?..object.close;
+        // The members between the two, each after its comma.
+        let between = item.end..last.start - 1;
+        let text_of = |part: &Range<usize>| {
+            Ok(self.text.get(part.clone()).ok_or(JsonError::Damaged)?.to_vec())
+        };
+        if last.len() <= between.len() {
+            let moved = text_of(&last)?;
+            self.splice(between.end..last.end, Vec::new())?;
+            self.splice(item, moved)
+        } else {
+            let moved = text_of(&between)?;
+            self.splice(last.end..last.end, moved)?;
+            self.splice(item.start..last.start, Vec::new())
+        }
     }
 
     /// Writes `value` to the matches, or as a new member. Returns whether it did either.
     pub fn put(
         &mut self,
-        path: &JsonPath<'a>,
-        value: &Json<'a>,
+        path: &JsonPath<'_>,
+        value: &NewValue,
         mode: PutMode,
     ) -> Result<bool, JsonError> {
-        let (locations, budget) = (self.locate(&path.steps)?, self.budget);
-        match (mode, locations.is_empty()) {
-            (PutMode::IfPresent, true) => Ok(false),
-            (PutMode::IfAbsent, false) => check_one_place(path).map(|()| false),
-            (_, true) => self.add_member(path, value),
-            (_, false) => {
-                let write = |old: &mut Json<'a>| {
-                    match mode {
-                        PutMode::Merge => merge_patch(old, value, budget)?,
-                        _ => *old = value.clone(),
-                    }
-                    Ok(Some(()))
-                };
-                self.edit_each(&locations, Extent::of(value), write).map(|_| true)
+        self.budget.allow_input(value.text().len());
+        let Some((place, steps)) = self.document().descend(&path.steps)? else {
+            return if mode == PutMode::IfPresent {
+                Ok(false)
+            } else {
+                self.add_member(path, value)
+            };
+        };
+        if !steps.is_empty() || mode == PutMode::Merge && value.member_count() > SPLICED_CHANGES_MAX
+        {
+            return self.edit_tree(place, value, |tree, value| tree.put(steps, value, mode));
+        }
+        if mode == PutMode::IfAbsent {
+            return Ok(false);
+        }
+        value.check_depth(place.depth)?;
+        self.is_changed = true;
+        match (mode, value.text()) {
+            (PutMode::Merge, [b'{', ..]) => self.merge(place, &value.tree()?)?,
+            (_, text) => self.replace(place.start, text.to_vec())?,
+        }
+        Ok(true)
+    }
+
+    fn add_member(&mut self, path: &JsonPath<'_>, value: &NewValue) -> Result<bool, JsonError> {
+        let ((parent, name), document) = (split_new_member(&path.steps)?, self.document());
+        let is_object = |(place, _): &(Place, _)| document.first_byte(place.start) == Some(b'{');
+        let Some((object, _)) = document.descend(parent)?.filter(is_object) else {
+            return Ok(false);
+        };
+        value.check_depth(object.depth + 1)?;
+        self.push_member(object, name, value.text()).map(|()| true)
+    }
+
+    /// Applies a merge patch (RFC 7396). Its changes are behind the start of `target`.
+    fn merge(&mut self, target: Place, patch: &Json<'_>) -> Result<(), JsonError> {
+        let budget = self.budget;
+        let new_text = |patch| {
+            let mut value = Json::Null;
+            merge_patch(&mut value, patch, budget).and_then(|()| document_text(&value, 0))
+        };
+        let (Json::Object(changes), Some(b'{')) = (patch, self.document().first_byte(target.start))
+        else {
+            return self.replace(target.start, new_text(patch)?);
+        };
+        changes.iter().try_for_each(|(name, change)| {
+            match (self.document().member(target, name)?, change) {
+                (None, Json::Null) => Ok(()),
+                (Some(member), Json::Null) => self.remove_child(member),
+                (Some(member), _) => self.merge(member, change),
+                (None, _) => self.push_member(target, name, &new_text(change)?),
+            }
+        })
+    }
+
+    /// Sets each path to its value. The paths are checked against the document as it is, and a
+    /// write is skipped if an earlier one has removed its place.
+    pub fn put_all(&mut self, writes: &[(JsonPath<'_>, NewValue)]) -> Result<(), JsonError> {
+        let unless_removed = |written| match written {
+            Ok(_) | Err(JsonError::AmbiguousPath | JsonError::MissingElement) => Ok(()),
+            Err(error) => Err(error),
+        };
+        // Each write may search as much as a JSON.SET would.
+        writes
+            .iter()
+            .for_each(|(_, value)| self.budget.allow_input(self.size + value.text().len()));
+        if writes.len() > SPLICED_CHANGES_MAX || !writes.iter().all(|(path, _)| path.is_single()) {
+            return self.edit_tree(Place::default(), writes, |tree, writes| {
+                writes.iter().try_for_each(|(path, _)| tree.check_put(&path.steps))?;
+                writes.iter().try_for_each(|(path, value)| {
+                    unless_removed(tree.put(&path.steps, value, PutMode::Set))
+                })
+            });
+        }
+        for (path, _) in writes {
+            if self.document().descend(&path.steps)?.is_none() {
+                split_new_member(&path.steps)?;
             }
         }
-    }
-
-    /// Fails as [`put`](Self::put) would for want of a place.
-    pub fn check_put(&self, path: &JsonPath<'_>) -> Result<(), JsonError> {
-        if self.locate(&path.steps)?.is_empty() { split_new_member(path).map(drop) } else { Ok(()) }
-    }
-
-    fn add_member(&mut self, path: &JsonPath<'a>, value: &Json<'a>) -> Result<bool, JsonError> {
-        let (parent, name) = split_new_member(path)?;
-        let extent = Extent::of(value);
-        let growth = Extent { depth: extent.depth + 1, ..extent };
-        let added = self.edit_each(&self.locate(parent)?, growth, |parent| {
-            let Json::Object(members) = parent else { return Ok(None) };
-            members.push((name.to_owned().into(), value.clone()));
-            Ok(Some(()))
-        })?;
-        Ok(added.contains(&Some(())))
+        writes.iter().try_for_each(|(path, it)| unless_removed(self.put(path, it, PutMode::Set)))
     }
 
     /// Removes the matches, and counts them. The caller removes a root that has matched.
     pub fn delete(&mut self, path: &JsonPath<'_>) -> Result<usize, JsonError> {
-        let (locations, mut by_parent) = (self.locate_outermost(path)?, BTreeMap::new());
-        for (&at, parent) in locations.iter().filter_map(|location| location.split_last()) {
-            by_parent.entry(parent).or_insert_with(Vec::new).push(at as usize);
+        match self.document().descend(&path.steps)? {
+            None => Ok(0),
+            Some((place, [])) if place.depth > 0 => self.remove_child(place).map(|()| 1),
+            Some((place, steps)) => self.edit_tree(place, &(), |tree, ()| tree.delete(steps)),
         }
-        for (parent, positions) in by_parent.into_iter().rev() {
-            self.is_changed = true;
-            match value_at(&mut self.root, parent) {
-                Json::Array(items) => {
-                    let mut is_kept = (0..).map(|at| positions.binary_search(&at).is_err());
-                    items.retain(|_| is_kept.next() == Some(true));
-                }
-                // As in Redis, the last member takes the place of a removed one.
-                Json::Object(members) => {
-                    positions.iter().rev().for_each(|&at| _ = members.swap_remove(at))
-                }
-                _ => unreachable!("a parent is a container"),
-            }
-        }
-        Ok(locations.len())
     }
 
     /// Empties containers and sets numbers to zero. Counts those that were not so before.
     pub fn clear(&mut self, path: &JsonPath<'_>) -> Result<usize, JsonError> {
-        let cleared =
-            self.edit_each(&self.locate_outermost(path)?, Extent::default(), |value| {
-                match value {
-                    Json::Array(items) if !items.is_empty() => items.clear(),
-                    Json::Object(members) if !members.is_empty() => members.clear(),
-                    Json::Number(number) if number.as_f64() != 0.0 => {
-                        *number = JsonNumber::Signed(0)
-                    }
-                    _ => return Ok(None),
-                }
-                Ok(Some(()))
-            })?;
+        let in_text = |editor: &mut Self, place: Place, first| {
+            let found = (first != b'"').then(|| editor.document().container(place.start));
+            let full = found.transpose()?.filter(|container| container.len > 0);
+            full.map(|it| editor.splice(it.open + 1..it.close, Vec::new())).transpose()
+        };
+        let cleared = self.edit((path, &()), in_text, |tree, steps, ()| tree.clear(steps))?;
         Ok(cleared.into_iter().flatten().count())
     }
 
     /// Negates booleans.
     pub fn toggle(&mut self, path: &JsonPath<'_>) -> EditResults<bool> {
-        self.edit_each(&self.locate(&path.steps)?, Extent::default(), |value| {
-            let Json::Bool(flag) = value else { return Ok(None) };
-            *flag = !*flag;
-            Ok(Some(*flag))
-        })
+        self.edit((path, &()), |_, _, _| Ok(None), |tree, steps, ()| tree.toggle(steps))
     }
 
-    /// Replaces numbers by the results of `compute`.
-    pub fn map_numbers(
+    /// Combines numbers with `operand`. As in Redis, a bad one fails only at a number.
+    pub fn calculate(
         &mut self,
         path: &JsonPath<'_>,
-        compute: &dyn Fn(JsonNumber) -> Result<JsonNumber, JsonError>,
+        operation: Arithmetic,
+        operand: &Result<JsonNumber, JsonError>,
     ) -> EditResults<JsonNumber> {
-        self.edit_each(&self.locate(&path.steps)?, Extent::default(), |value| {
-            let Json::Number(number) = value else { return Ok(None) };
-            *number = compute(*number)?;
-            Ok(Some(*number))
-        })
+        self.edit(
+            (path, &()),
+            |_, _, _| Ok(None),
+            |tree, steps, ()| tree.calculate(steps, operation, operand),
+        )
     }
 
     /// Appends to strings, and returns their sizes in bytes.
     pub fn append_text(&mut self, path: &JsonPath<'_>, suffix: &str) -> EditResults<usize> {
-        let growth = Extent { text_size: suffix.len(), ..Extent::default() };
-        self.edit_each(&self.locate(&path.steps)?, growth, |value| {
-            let Json::String(text) = value else { return Ok(None) };
-            text.to_mut().push_str(suffix);
-            Ok(Some(text.len()))
-        })
+        self.budget.allow_input(suffix.len());
+        let in_text = |editor: &mut Self, place: Place, first| {
+            let document = editor.document();
+            let Some(Json::String(old)) =
+                (first == b'"').then(|| document.parse(place.start)).transpose()?
+            else {
+                return Ok(None);
+            };
+            let (size, end) = (old.len() + suffix.len(), document.span(place.start)?.end);
+            editor.splice(end - 1..end, quoted(suffix).split_off(1)).map(|()| Some(size))
+        };
+        self.edit((path, &()), in_text, |tree, steps, ()| tree.append_text(steps, suffix))
     }
 
-    fn edit_arrays<T>(
-        &mut self,
-        path: &JsonPath<'_>,
-        growth: Extent,
-        edit: impl Fn(&mut Vec<Json<'a>>) -> Result<T, JsonError>,
-    ) -> EditResults<T> {
-        let budget = self.budget;
-        self.edit_each(&self.locate(&path.steps)?, growth, |value| match value {
-            Json::Array(items) => budget.spend(items.len()).and_then(|()| edit(items)).map(Some),
-            _ => Ok(None),
-        })
-    }
-
-    /// Inserts JSON texts into arrays before `index`, or else at their ends. Returns their lengths.
+    /// Inserts the elements of the array `new` into arrays before `index`, or else at their ends.
+    /// Returns their lengths.
     pub fn insert(
         &mut self,
         path: &JsonPath<'_>,
         index: Option<i64>,
-        texts: &[&'a [u8]],
+        new: &NewValue,
     ) -> EditResults<usize> {
-        let new = parse_elements(texts)?;
-        texts.iter().for_each(|text| self.budget.allow_input(text.len()));
-        self.edit_arrays(path, Extent::of(&new), |items| {
-            let index = index.unwrap_or(items.len() as i64);
-            if index.unsigned_abs() > items.len() as u64 {
-                return Err(JsonError::IndexOutOfBounds);
+        let count = Document::new(new.text(), TextIndex::NONE, self.budget).container(0)?.len;
+        let in_text = |editor: &mut Self, array: Container, place: Place| {
+            let position = insertion_position(index, array.len)?;
+            new.check_depth(place.depth)?;
+            let elements = &new.text()[1..new.text().len() - 1];
+            if position == array.len {
+                editor.push(array, &[elements])?;
+            } else {
+                let next = editor.item(array, position)?;
+                editor.splice(next..next, [elements, b","].concat())?;
             }
-            let at = position_of(index, items.len());
-            items.splice(at..at, (0..).map_while(|nth| new.child(nth).cloned()));
-            Ok(items.len())
-        })
+            Ok(array.len + count)
+        };
+        self.edit_arrays((path, new), in_text, |tree, steps, new| tree.insert(steps, index, new))
     }
 
-    /// Removes from each array the element nearest to `index`, if it has any.
-    pub fn pop(&mut self, path: &JsonPath<'_>, index: i64) -> EditResults<Option<Json<'a>>> {
-        let was_changed = self.is_changed;
-        let popped = self.edit_arrays(path, Extent::default(), |items| {
-            Ok(nearest_position(index, items.len()).map(|at| items.remove(at)))
-        })?;
-        self.is_changed = was_changed || popped.iter().flatten().any(Option::is_some);
-        Ok(popped)
+    /// Removes from each array the element nearest to `index`, if it has any, and returns its text.
+    pub fn pop(&mut self, path: &JsonPath<'_>, index: i64) -> EditResults<Option<Vec<u8>>> {
+        let in_text = |editor: &mut Self, array: Container, _| {
+            let Some(position) = nearest_position(index, array.len) else { return Ok(None) };
+            let start = editor.item(array, position)?;
+            let element = editor.document().span(start)?;
+            let text = editor.text[element.clone()].to_vec();
+            editor.remove(element).map(|()| Some(text))
+        };
+        self.edit_arrays((path, &()), in_text, |tree, steps, ()| tree.pop(steps, index))
     }
 
     /// Keeps of each array the elements from `first` to `last`. Returns their lengths.
     pub fn trim(&mut self, path: &JsonPath<'_>, first: i64, last: i64) -> EditResults<usize> {
-        self.edit_arrays(path, Extent::default(), |items| {
-            let len = items.len();
-            items.truncate(position_of(last, len) + 1);
-            items.drain(..position_of(first, len).min(items.len()));
-            Ok(items.len())
-        })
-    }
-}
-
-/// The position among `len` elements that is nearest to `index`, which counts from the end if it is
-/// negative.
-pub fn nearest_position(index: i64, len: usize) -> Option<usize> {
-    len.checked_sub(1).map(|last| position_of(index, len).min(last))
-}
-
-fn check_one_place(path: &JsonPath<'_>) -> Result<(), JsonError> {
-    let is_single = |step: &PathStep<'_>| match step {
-        PathStep::Names(names) => names.len() == 1,
-        PathStep::Indexes(indexes) => indexes.len() == 1,
-        _ => false,
-    };
-    path.steps.iter().all(is_single).then_some(()).ok_or(JsonError::AmbiguousPath)
-}
-
-/// The steps to the object to which `path` adds a member, and the member's name.
-fn split_new_member<'p>(
-    path: &'p JsonPath<'_>,
-) -> Result<(&'p [PathStep<'p>], &'p str), JsonError> {
-    check_one_place(path)?;
-    match &path.steps[..] {
-        [parent @ .., PathStep::Names(names)] => Ok((parent, &names[0])),
-        _ => Err(JsonError::MissingElement),
-    }
-}
-
-fn merge_patch<'a>(
-    target: &mut Json<'a>,
-    patch: &Json<'a>,
-    budget: &WorkBudget,
-) -> Result<(), JsonError> {
-    let Json::Object(changes) = patch else {
-        *target = patch.clone();
-        return Ok(());
-    };
-    let mut members = if let Json::Object(all) = std::mem::take(target) { all } else { Vec::new() };
-    spend_on_sorting(&members, budget)?;
-    let mut positions = BTreeMap::from_iter(members.iter().map(|(name, _)| name.clone()).zip(0..));
-    for (name, change) in changes {
-        match (positions.get(name).copied(), change) {
-            (None, Json::Null) => {}
-            (Some(at), Json::Null) => {
-                members.swap_remove(at);
-                positions.extend(members.get(at).map(|(moved, _)| (moved.clone(), at)));
+        let in_text = |editor: &mut Self, array: Container, _| {
+            let kept = kept_positions(first, last, array.len);
+            if kept.is_empty() {
+                return editor.splice(array.open + 1..array.close, Vec::new()).map(|()| 0);
             }
-            (Some(at), _) => merge_patch(&mut members[at].1, change, budget)?,
-            (None, _) => {
-                let mut value = Json::Null;
-                merge_patch(&mut value, change, budget)?;
-                members.push((name.clone(), value));
-            }
-        }
+            let start = editor.item(array, kept.start)?;
+            let end =
+                if kept.end < array.len { editor.item(array, kept.end)? - 1 } else { array.close };
+            editor.splice(end..array.close, Vec::new())?;
+            editor.splice(array.open + 1..start, Vec::new()).map(|()| kept.len())
+        };
+        self.edit_arrays((path, &()), in_text, |tree, steps, ()| tree.trim(steps, first, last))
     }
-    *target = Json::Object(members);
-    Ok(())
 }

@@ -27,6 +27,8 @@ pub enum JsonError {
     Overflow,
     /// A result is not finite.
     NotFinite,
+    /// The stored text is no document.
+    Damaged,
 }
 
 impl fmt::Display for JsonError {
@@ -50,6 +52,7 @@ impl fmt::Display for JsonError {
             JsonError::IndexOutOfBounds => f.write_str("index out of bounds"),
             JsonError::Overflow => f.write_str("numeric overflow"),
             JsonError::NotFinite => f.write_str("result is not a number"),
+            JsonError::Damaged => f.write_str("the stored document is not valid JSON"),
         }
     }
 }

@@ -51,10 +51,15 @@ impl Default for WorkBudget {
 
 impl WorkBudget {
     /// Adds the allowance for `size` bytes of JSON.
-    pub fn allow_input(&self, size: usize) {
+    pub(crate) fn allow_input(&self, size: usize) {
         let added = (size * STEPS_PER_INPUT_BYTE).min(STEPS_MAX - self.granted.get());
         self.granted.set(self.granted.get() + added);
         self.left.set(self.left.get() + added);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn spent(&self) -> usize {
+        self.granted.get() - self.left.get()
     }
 
     pub(crate) fn spend(&self, steps: usize) -> Result<(), JsonError> {

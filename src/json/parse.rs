@@ -10,18 +10,35 @@ use crate::limits::{DOCUMENT_SIZE_MAX, ValueCount, descend};
 use crate::precision::FloatPrecision;
 use crate::value::{Json, JsonNumber};
 
+/// A longer text is checked before its tree is built, so that refusing it takes no memory.
+const UNCHECKED_SIZE_MAX: usize = 64 << 10;
+
 /// Parses one value. With a `precision`, its arrays of numbers are rounded to that.
 pub fn parse_json(text: &[u8], precision: Option<FloatPrecision>) -> Result<Json<'_>, JsonError> {
-    parse_with(text, TreeBuilder { depth: 0, count: &ValueCount::default(), precision })
+    if text.len() > UNCHECKED_SIZE_MAX {
+        parse_scalar(text)?;
+    }
+    parse_with(text, precision, true)
 }
 
-/// Parses the elements of one array, so that they share its limits.
-pub(crate) fn parse_elements<'a>(texts: &[&'a [u8]]) -> Result<Json<'a>, JsonError> {
-    let builder = TreeBuilder { depth: 1, count: &ValueCount::default(), precision: None };
-    texts.iter().map(|text| parse_with(text, builder)).collect::<Result<_, _>>().map(Json::Array)
+/// Checks one value, and returns it unless it is an array or an object.
+pub fn parse_scalar(text: &[u8]) -> Result<Option<Json<'_>>, JsonError> {
+    let value = parse_with(text, None, false)?;
+    Ok(Some(value).filter(|value| !matches!(value, Json::Array(_) | Json::Object(_))))
 }
 
-fn parse_with<'a>(text: &'a [u8], builder: TreeBuilder<'_>) -> Result<Json<'a>, JsonError> {
+/// Parses a value of a stored document.
+pub(crate) fn parse_stored(text: &[u8]) -> Result<Json<'_>, JsonError> {
+    parse_with(text, None, true)
+}
+
+fn parse_with(
+    text: &[u8],
+    precision: Option<FloatPrecision>,
+    keeps_children: bool,
+) -> Result<Json<'_>, JsonError> {
+    let builder =
+        TreeBuilder { depth: 0, count: &ValueCount::default(), precision, keeps_children };
     if text.len() > DOCUMENT_SIZE_MAX {
         return Err(JsonError::TooLarge);
     }
@@ -44,6 +61,7 @@ struct TreeBuilder<'c> {
     depth: usize,
     count: &'c ValueCount,
     precision: Option<FloatPrecision>,
+    keeps_children: bool,
 }
 
 impl TreeBuilder<'_> {
@@ -99,7 +117,9 @@ impl<'a> Visitor<'a> for TreeBuilder<'_> {
         let (inner, mut items) = (self.for_children()?, Vec::new());
         while let Some(item) = input.next_element_seed(inner)? {
             self.count.add(1).map_err(Error::custom)?;
-            items.push(item);
+            if self.keeps_children {
+                items.push(item);
+            }
         }
         if let Some(precision) = self.precision {
             precision.round_array(&mut items).map_err(Error::custom)?;
@@ -111,7 +131,10 @@ impl<'a> Visitor<'a> for TreeBuilder<'_> {
         let (inner, mut members) = (self.for_children()?, Vec::new());
         while let Some(Json::String(name)) = input.next_key_seed(inner)? {
             self.count.add(1).map_err(Error::custom)?;
-            members.push((name, input.next_value_seed(inner)?));
+            let value = input.next_value_seed(inner)?;
+            if self.keeps_children {
+                members.push((name, value));
+            }
         }
         Ok(Json::object(self.count.trim(members)))
     }

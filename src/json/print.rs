@@ -2,6 +2,7 @@
 
 use crate::error::JsonError;
 use crate::limits::{DOCUMENT_SIZE_MAX, OUTPUT_SIZE_MAX, ValueCount, WorkBudget};
+use crate::read::PathMatch;
 use crate::value::{Json, JsonNumber};
 
 /// The white space of JSON.GET. The default is none.
@@ -82,16 +83,27 @@ impl<'a> JsonPrinter<'a> {
         Ok(())
     }
 
-    /// Writes an array of these values.
-    pub fn array(&mut self, items: &[&Json<'_>]) -> Result<(), JsonError> {
-        self.container(*b"[]", items, |printer, item| printer.value(item))
+    /// Writes a match. Its stored text is copied if that has the right spacing.
+    pub fn found(&mut self, found: &PathMatch<'_>) -> Result<(), JsonError> {
+        match found {
+            PathMatch::Text(document, start) if self.spacing == Spacing::default() => {
+                self.out.extend_from_slice(&document.text[document.span(*start)?]);
+                Ok(())
+            }
+            _ => self.value(&*found.tree()?),
+        }
+    }
+
+    /// Writes an array of these matches.
+    pub fn array(&mut self, items: &[PathMatch<'_>]) -> Result<(), JsonError> {
+        self.container(*b"[]", items, Self::found)
     }
 
     /// Writes an object whose values `write` writes.
     pub fn object<T, E: From<JsonError>>(
         &mut self,
         members: &[(impl AsRef<str>, T)],
-        write: impl Fn(&mut Self, &T) -> Result<(), E>,
+        mut write: impl FnMut(&mut Self, &T) -> Result<(), E>,
     ) -> Result<(), E> {
         self.container(*b"{}", members, |printer, (name, value)| {
             printer.string(name.as_ref());
@@ -107,7 +119,7 @@ impl<'a> JsonPrinter<'a> {
         &mut self,
         [open, close]: [u8; 2],
         items: &[T],
-        write: impl Fn(&mut Self, &T) -> Result<(), E>,
+        mut write: impl FnMut(&mut Self, &T) -> Result<(), E>,
     ) -> Result<(), E> {
         let has_lines = !self.spacing.newline.is_empty() || !self.spacing.indent.is_empty();
         self.out.push(open);
@@ -145,6 +157,13 @@ impl<'a> JsonPrinter<'a> {
     fn string(&mut self, text: &str) {
         serde_json::to_writer(&mut self.out, text).expect(IN_MEMORY);
     }
+}
+
+/// A string as it is stored.
+pub(crate) fn quoted(text: &str) -> Vec<u8> {
+    let mut out = Vec::with_capacity(text.len() + 2);
+    serde_json::to_writer(&mut out, text).expect(IN_MEMORY);
+    out
 }
 
 fn put_number(out: &mut Vec<u8>, number: JsonNumber) {

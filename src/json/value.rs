@@ -39,6 +39,17 @@ pub enum JsonNumber {
     Float(f64),
 }
 
+/// An operation on two numbers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Arithmetic {
+    /// The sum.
+    Add,
+    /// The product.
+    Multiply,
+    /// The first to the power of the second.
+    Power,
+}
+
 impl From<u64> for JsonNumber {
     fn from(number: u64) -> JsonNumber {
         i64::try_from(number).map_or(JsonNumber::Unsigned(number), JsonNumber::Signed)
@@ -67,26 +78,32 @@ impl JsonNumber {
         }
     }
 
-    /// The sum, which is a double unless both are signed integers.
-    pub fn plus(self, other: JsonNumber) -> Result<JsonNumber, JsonError> {
-        self.combine(other, i64::checked_add, self.as_f64() + other.as_f64())
-    }
-
-    /// The product, which is a double unless both are signed integers.
-    pub fn times(self, other: JsonNumber) -> Result<JsonNumber, JsonError> {
-        self.combine(other, i64::checked_mul, self.as_f64() * other.as_f64())
-    }
-
-    fn combine(
+    /// The result of an operation, which is a double unless both numbers are signed integers. As in
+    /// Redis, an array's element may also be or become an unsigned one.
+    pub(crate) fn combine(
         self,
-        other: JsonNumber,
-        exact: fn(i64, i64) -> Option<i64>,
-        rounded: f64,
+        (operation, other): (Arithmetic, JsonNumber),
+        is_element: bool,
     ) -> Result<JsonNumber, JsonError> {
-        let (JsonNumber::Signed(left), JsonNumber::Signed(right)) = (self, other) else {
-            return JsonNumber::finite(rounded);
+        let is_exact = |number: &i128| is_element || i64::try_from(*number).is_ok();
+        let integer = |number: JsonNumber| number.as_integer().filter(is_exact);
+        let Some((left, right)) = integer(self).zip(integer(other)) else {
+            let (left, right) = (self.as_f64(), other.as_f64());
+            let result = JsonNumber::finite(match operation {
+                Arithmetic::Add => left + right,
+                Arithmetic::Multiply => left * right,
+                Arithmetic::Power => left.powf(right),
+            });
+            return result.map_err(|error| if is_element { JsonError::Overflow } else { error });
         };
-        exact(left, right).map(JsonNumber::Signed).ok_or(JsonError::Overflow)
+        let result = match operation {
+            Arithmetic::Add => left.checked_add(right),
+            Arithmetic::Multiply => left.checked_mul(right),
+            Arithmetic::Power => right.try_into().ok().and_then(|right| left.checked_pow(right)),
+        };
+        let result = result.filter(is_exact).ok_or(JsonError::Overflow)?;
+        let signed = result.try_into().map(JsonNumber::Signed);
+        signed.or(result.try_into().map(JsonNumber::Unsigned)).or(Err(JsonError::Overflow))
     }
 
     pub(crate) fn compare(self, other: JsonNumber) -> Option<Ordering> {

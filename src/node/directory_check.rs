@@ -59,7 +59,7 @@ impl DirectoryCheck {
     /// Records this start, whose log ended at `log_end`. Call it before any link comes up.
     ///
     /// # Errors
-    /// The resume points cannot be read.
+    /// The resume points cannot be read, or the state file cannot be written.
     pub(super) fn on_start(&self, log_end: Hlc) -> io::Result<()> {
         let (state, me) = (&self.engine.node_state, self.cluster.id());
         self.history.record_start(state, me, log_end)?;
@@ -67,6 +67,9 @@ impl DirectoryCheck {
         if self.is_unused()? {
             let peers = self.cluster.peers().map(|peer| self.cluster.routes.node(peer));
             self.cluster.histories.begin_again(peers.collect());
+        }
+        if self.cluster.peers().next().is_some() && !self.has_data() {
+            document_gate::on_empty_start(state)?;
         }
         // A single node has no replica that would merge two of its directories.
         let is_unique = self.has_lasting_actor() || self.cluster.peers().next().is_none();
@@ -303,8 +306,8 @@ impl DirectoryCheck {
         if !self.cluster.histories.is_persisted() {
             self.publish_history();
         }
-        if document_gate::is_due(state, &self.replication)
-            && let Err(why) = state.allow_documents()
+        if let Some(level) = document_gate::due_level(state, &self.cluster, &self.replication)
+            && let Err(why) = state.allow(level)
         {
             debug!(%why, "cannot persist the members' capabilities; JSON writes wait for that");
         }
@@ -333,7 +336,8 @@ impl DirectoryCheck {
     fn is_settled(&self) -> bool {
         self.history.is_persisted()
             && self.cluster.histories.is_persisted()
-            && !document_gate::is_due(&self.engine.node_state, &self.replication)
+            && document_gate::due_level(&self.engine.node_state, &self.cluster, &self.replication)
+                .is_none()
             && self.engine.node_state.lineage().is_intact()
             && self.engine.actor() == self.checked_actor()
     }

@@ -1,24 +1,48 @@
-//! Decides from when a cluster takes JSON documents, which 0.2.0 would take for corrupt records.
+//! Decides from when a cluster takes JSON documents and their patches, which the release before
+//! each would take for corrupt records.
 //!
-//! That release gets no link here, but a peer of 0.3.0 may pass writes on to it. So a node allows
-//! documents once it has seen every member, or a peer that allows them already. That is final. It is
-//! first written to the node's state file, in a format that 0.2.0 refuses.
+//! 0.2.0 gets no link here, but a peer of 0.3.0 may pass writes on to it. So a node allows documents
+//! once it has seen every member. It allows patches once it is linked to every member, all read
+//! them, and all agree on who the members are; until then it writes whole documents. It also allows
+//! what a peer allows already.
+//!
+//! Each step of a cluster is final. It is first written to the node's state file, in a format that the earlier
+//! release refuses, and that release gets no link afterwards.
 
 use std::io;
 
 use kvorum_storage::node_state::NodeState;
+use kvorum_storage::node_state::state_file::RecordLevel;
 
+use super::cluster::Cluster;
 use super::cluster::capabilities::{Capabilities, Capability};
 use super::replication::Replication;
 
-/// Handles the capabilities in a peer's handshake. After an error the link must not come up.
-pub(super) fn on_handshake(state: &NodeState, peer: Capabilities) -> io::Result<()> {
-    if peer.has(Capability::DocumentsAllowed) { state.allow_documents() } else { Ok(()) }
+/// Handles the start of a member that has no data. What it has decided alone binds no cluster.
+pub(super) fn on_empty_start(state: &NodeState) -> io::Result<()> {
+    if state.has_known_peers() { Ok(()) } else { state.allow_at_most(RecordLevel::Documents) }
 }
 
-/// Whether documents are refused, although all members can read them.
-pub(super) fn is_due(state: &NodeState, replication: &Replication) -> bool {
-    !state.allows_documents() && replication.unseen_member().is_none()
+/// Handles the capabilities in a peer's handshake. After an error the link must not come up.
+pub(super) fn on_handshake(state: &NodeState, peer: Capabilities) -> io::Result<()> {
+    state.allow(peer.record_level())
+}
+
+/// The level that this node does not allow yet, although all members can read it.
+pub(super) fn due_level(
+    state: &NodeState,
+    cluster: &Cluster,
+    replication: &Replication,
+) -> Option<RecordLevel> {
+    let are_patches_read = replication.do_all_support(Capability::DocumentPatches);
+    let level = if are_patches_read && cluster.is_topology_confirmed() {
+        RecordLevel::DocumentPatches
+    } else if replication.unseen_member().is_none() {
+        RecordLevel::Documents
+    } else {
+        RecordLevel::Basic
+    };
+    (!state.allows(level)).then_some(level)
 }
 
 #[cfg(test)]
@@ -30,17 +54,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn state_file_changes_its_format_once_a_peer_allows_documents() {
+    fn state_file_changes_its_format_with_what_a_peer_allows() {
         let dir = tempfile::tempdir().unwrap();
         let layout = LogLayout { vnodes: 4, lanes: 1, cluster: 1 };
         let identity = ClusterIdentity { cluster: 1, seed: HashSeed(1) };
         let open = || NodeState::open(dir.path(), layout, &[identity]).unwrap();
         let has_format =
             |head| std::fs::read_to_string(dir.path().join("life")).unwrap().starts_with(head);
-        let supported = Capabilities::supported();
-        on_handshake(&open(), supported.without(Capability::DocumentsAllowed)).unwrap();
-        assert!(has_format("kvorum-life 3"));
-        on_handshake(&open(), supported).unwrap();
-        assert!(has_format("kvorum-life 4"));
+        let with_patches = Capabilities::supported();
+        let with_documents = with_patches.without(Capability::PatchesAllowed);
+        let basic = with_documents.without(Capability::DocumentsAllowed);
+        for (peer, head, own) in [
+            (basic, "kvorum-life 3", basic),
+            (with_documents, "kvorum-life 4", with_documents),
+            (with_patches, "kvorum-life 5", with_patches),
+            (with_documents, "kvorum-life 5", with_patches),
+        ] {
+            on_handshake(&open(), peer).unwrap();
+            assert!(has_format(head), "{head}");
+            assert_eq!(Capabilities::supported().announced(&open()), own);
+        }
+        on_empty_start(&open()).unwrap();
+        assert_eq!(Capabilities::supported().announced(&open()), with_documents);
     }
 }

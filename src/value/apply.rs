@@ -7,6 +7,7 @@
 //! WithContext   removes what the client has seen; may set a new value      ─> FullState
 //! Increment     adds to the winning base, or to a new zero base if none    ─> Fragment
 //! Expire        replaces the metadata                                      ─> Fragment
+//! Splice        an Edit of the spliced document; see also `document_patch` ─> Fragment
 //! Edit, Create  change and create collections: see `edit`
 //! all of them   first remove the expired part of a live key: see `ended`
 //! ```
@@ -255,6 +256,10 @@ impl Entry {
                     .applied_to(&view.as_ref().map_or(Cow::default(), |view| view.value.string()));
                 let put = Mutation::Put { value: value.into(), expire: Expire::Keep };
                 return self.write_after_expiry(&put, dot, now, author, expired);
+            }
+            Mutation::Splice(splices) => {
+                let whole = Mutation::set_spliced(self.view(now), splices);
+                return self.write_after_expiry(&whole, dot, now, author, expired);
             }
             Mutation::Delete => {
                 self.record_own_write(dot, author);

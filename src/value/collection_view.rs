@@ -18,12 +18,13 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use kvorum_base::branch_hint::cold_path;
-use kvorum_base::time::UnixMs;
+use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::unlikely;
 
 use super::collection::score_index::compare_members;
 use super::collection::value_scan::ValueVisitor;
 use super::collection::{Collection, SCAN_SHIFT, ScoreOrder};
+use super::compressed::PackedBytes;
 use super::element::Element;
 use super::packed_entry::PackedElements;
 use super::view::ValueKind;
@@ -153,6 +154,11 @@ impl<'a> CollectionView<'a> {
             ElementSource::Borrowed(collection) => Elements::Stored(collection),
             ElementSource::Owned(collection) => Elements::Stored(collection),
         }
+    }
+
+    /// The dot and the value of a decoded document that has no siblings.
+    pub(super) fn only_value(&self) -> Option<(Dot, PackedBytes<'a>)> {
+        if let ElementSource::Borrowed(all) = self.source { all.only_value() } else { None }
     }
 
     /// The decoded collection, which a stream always has.

@@ -116,6 +116,7 @@ impl Record<'_> {
             Record::RangeDelta(part) => part.entry().has_live_dot(|dot| seen.contains(dot)),
             Record::Compact(delta) => delta.value.is_some() && seen.contains(delta.dot),
             Record::Patch(patch) => seen.contains(patch.dot),
+            Record::DocumentPatch(patch) => seen.contains(patch.dot),
             Record::RangeRemoval(_) => false,
         }
     }
@@ -134,6 +135,7 @@ impl Record<'_> {
             }
             Record::Patch(patch) => &patch.context,
             Record::RangeRemoval(removal) => return is_match(removal.dot),
+            Record::DocumentPatch(patch) => return is_match(patch.dot) || is_match(patch.base.dot),
         };
         context.vector().iter().chain(context.cloud()).any(|mark| is_match(mark.dot))
     }
@@ -168,6 +170,7 @@ impl Record<'_> {
             Record::RangeDelta(part) => has_unknown(part.entry()),
             // Their only live data is that of their own write.
             Record::Patch(patch) => watermark.covers(patch.dot),
+            Record::DocumentPatch(patch) => watermark.covers(patch.dot),
             Record::RangeRemoval(_) => false,
         };
         entry.context.set_gc_watermark(watermark);

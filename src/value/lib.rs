@@ -9,6 +9,7 @@ pub mod compressed;
 pub mod context_token;
 pub mod digest;
 pub mod document;
+pub mod document_patch;
 mod edit;
 pub mod editor;
 pub mod element;

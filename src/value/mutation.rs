@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use kvorum_base::hash::HashSeed;
 use kvorum_base::time::{Dot, UnixMs};
 use kvorum_causality::context::CausalContext;
+use kvorum_json::splice::Splice;
 
 use super::collection::Collection;
 use super::collection_view::CollectionView;
@@ -47,6 +48,8 @@ pub enum Mutation<'a> {
     },
     /// Changes some bytes of the visible string, and keeps its TTL. Otherwise the same as a `Put`.
     Patch(Box<StringEdit<'a>>),
+    /// Changes some bytes of the visible document. Otherwise the same as an `Edit` that sets it.
+    Splice(Box<[Splice]>),
     /// Deletes the key (DEL and related commands). Writes that the coordinator has not seen
     /// survive.
     Delete,
@@ -301,6 +304,7 @@ impl<'a> Mutation<'a> {
             Mutation::Put { value, .. } => value.len(),
             Mutation::Edit(edits) => edits.size(),
             Mutation::Patch(edit) => edit.pieces.iter().map(|(_, bytes)| bytes.len()).sum(),
+            Mutation::Splice(splices) => splices.iter().map(|splice| splice.added.len()).sum(),
             Mutation::WithContext(write) => write.put.as_ref().map_or(0, |(value, _)| value.len()),
             _ => self.size(),
         }
@@ -320,6 +324,7 @@ impl<'a> Mutation<'a> {
         match self {
             Mutation::Edit(edits) => edits.kind == ValueKind::Json,
             Mutation::Create(new_collection) => new_collection.kind == ValueKind::Json,
+            Mutation::Splice(_) => true,
             Mutation::WithContext(write) => write.is_document,
             _ => false,
         }

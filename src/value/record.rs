@@ -15,13 +15,14 @@
 //! │ 7      │ …            │ state part     a part of a very large entry                  │
 //! │ 8      │ …            │ string patch   changed bytes of a long string                │
 //! │ 9      │ …            │ range removal  ranges of a list or a sorted set              │
+//! │ 10     │ …            │ document patch splices of a long document                    │
 //! └────────┴──────────────┴──────────────────────────────────────────────────────────────┘
 //!   f, plain only:  16 it expires · 32 the value is one LZ4 block
 //! ```
 //!
 //! For the bodies, see `Entry`, `Fragment`, `CompactDelta`, `RangeDelta`, `StatePart`,
-//! `StringPatch` and `RangeRemoval`. The last two are *dependent*: they can only be merged into an
-//! entry that has the data which they change.
+//! `StringPatch`, `RangeRemoval` and `DocumentPatch`. The last three are *dependent*: they can only
+//! be merged into an entry that has the data which they change.
 //!
 //! Integers are little-endian. A record fills its frame: trailing bytes are rejected. The frame
 //! provides length and checksum. Transaction records appear only on the wire; in the WAL a
@@ -40,6 +41,7 @@ use kvorum_causality::summary::EntrySummary;
 #[cfg(any(test, feature = "simulation"))]
 use super::apply::Delta;
 use super::compact_delta::CompactDelta;
+use super::document_patch::DocumentPatch;
 use super::entry::Entry;
 use super::fragment::Fragment;
 use super::plain_string::PlainString;
@@ -57,6 +59,7 @@ const TXN: u8 = 6;
 pub(super) const STATE_PART: u8 = 7;
 pub(super) const STRING_PATCH: u8 = 8;
 pub(super) const RANGE_REMOVAL: u8 = 9;
+pub(super) const DOCUMENT_PATCH: u8 = 10;
 const EXPIRES: u8 = 16;
 const LZ4: u8 = 32;
 
@@ -80,6 +83,8 @@ pub enum Record<'a> {
     Patch(StringPatch<'a>),
     /// A write that removes ranges of a list or a sorted set.
     RangeRemoval(RangeRemoval),
+    /// A write to some bytes of a long document.
+    DocumentPatch(DocumentPatch),
 }
 
 impl Record<'_> {
@@ -91,7 +96,7 @@ impl Record<'_> {
             Record::Delta(fragment) => fragment.verify(),
             Record::Compact(delta) => delta.value.is_none_or(|(value, _)| value.unpack().is_some()),
             Record::RangeDelta(part) => part.verify(),
-            Record::Patch(_) | Record::RangeRemoval(_) => true,
+            Record::Patch(_) | Record::RangeRemoval(_) | Record::DocumentPatch(_) => true,
         }
     }
 
@@ -135,6 +140,7 @@ impl Record<'_> {
         match self {
             Record::Patch(patch) => !entry.context().contains(patch.dot),
             Record::RangeRemoval(removal) => !entry.context().contains(removal.dot),
+            Record::DocumentPatch(patch) => !entry.context().contains(patch.dot),
             _ => false,
         }
     }
@@ -145,6 +151,7 @@ impl Record<'_> {
             && match self {
                 Record::Patch(patch) => !patch.has_base_in(entry),
                 Record::RangeRemoval(removal) => !removal.has_base_in(entry),
+                Record::DocumentPatch(patch) => !patch.has_base_in(entry),
                 _ => false,
             }
     }
@@ -169,6 +176,7 @@ impl Record<'_> {
             Record::RangeDelta(part) => part.hlc_max(),
             Record::Patch(patch) => patch.context.hlc_max(),
             Record::RangeRemoval(removal) => removal.dot.hlc,
+            Record::DocumentPatch(patch) => patch.dot.hlc,
         }
     }
 
@@ -232,6 +240,7 @@ impl Record<'_> {
             }
             Record::Patch(patch) => entry.merge_patch(patch),
             Record::RangeRemoval(removal) => entry.merge_range_removal(removal),
+            Record::DocumentPatch(patch) => entry.merge_document_patch(patch),
         }
         false
     }
@@ -371,7 +380,13 @@ pub fn is_fragment(bytes: &[u8]) -> bool {
 
 /// Whether `bytes` is a dependent record.
 pub fn is_dependent(bytes: &[u8]) -> bool {
-    matches!(bytes.first(), Some(&(STRING_PATCH | RANGE_REMOVAL)))
+    matches!(bytes.first(), Some(&(STRING_PATCH | RANGE_REMOVAL | DOCUMENT_PATCH)))
+}
+
+/// The document patch in `bytes`, if that is one.
+pub fn decode_document_patch(bytes: &[u8]) -> Option<DocumentPatch> {
+    let mut cursor = Cursor::new(bytes.strip_prefix(&[DOCUMENT_PATCH])?);
+    read_key(&mut cursor).and_then(|_| DocumentPatch::decode(cursor.rest())).ok()
 }
 
 /// The dependent records in `bytes`, which is one record or a transaction.
@@ -443,6 +458,7 @@ pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<(&[u8], Record<'
         COMPACT_DELTA => Record::Compact(CompactDelta::decode(cursor.rest())?),
         STRING_PATCH => Record::Patch(StringPatch::decode(cursor.rest())?),
         RANGE_REMOVAL => Record::RangeRemoval(RangeRemoval::decode(cursor.rest())?),
+        DOCUMENT_PATCH => Record::DocumentPatch(DocumentPatch::decode(cursor.rest())?),
         _ if tag & !(EXPIRES | LZ4) == PLAIN => Record::Plain(read_plain(cursor, tag)?),
         _ => return Err(WireError::Malformed("record tag")),
     };

@@ -18,6 +18,8 @@ use kvorum_base::unlikely;
 use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 use kvorum_causality::context::CausalContext;
 
+use super::collection::leaf::CellUpdate;
+use super::document::{DOCUMENT_NAME, only_document};
 use super::entry::{Entry, KeyMeta};
 use super::record::STRING_PATCH;
 use super::register::{CounterBase, PackedBuf, Register, Sibling, decode_dot, encode_dot};
@@ -189,19 +191,29 @@ impl Entry {
         });
     }
 
-    /// The string with its dot, if it is the only one and is stored uncompressed.
-    pub fn uncompressed_string(&self) -> Option<(Dot, PackedBuf)> {
-        let (dot, value, _) = self.string.as_single()?;
+    /// The string or document with its dot, if it is the only value and is stored uncompressed.
+    pub fn uncompressed_value(&self) -> Option<(Dot, PackedBuf)> {
+        if let Some((dot, text)) = only_document(self) {
+            return (!text.lz4).then(|| (dot, PackedBuf::copy(&text)));
+        }
+        let (dot, value, _) = self.string.as_single().filter(|_| !self.has_large_collection())?;
         (!value.as_packed().lz4).then(|| (dot, value.clone()))
     }
 
-    /// Stores the string of the write `dot` as `packed`. Returns `false` if it is not the only one.
-    pub fn repack_string(&mut self, dot: Dot, packed: PackedBuf) -> bool {
-        let is_current = self.string.as_single().is_some_and(|(only, ..)| only == dot);
-        if is_current {
-            self.string = register_of(dot, packed);
+    /// The dot of the only string or document.
+    pub fn only_value_dot(&self) -> Option<Dot> {
+        let string = || self.string.as_single().filter(|_| !self.has_large_collection());
+        only_document(self).map(|(dot, _)| dot).or_else(|| Some(string()?.0))
+    }
+
+    /// Stores [that value](Self::only_value_dot), which `dot` has written, as `packed`.
+    pub fn repack_value(&mut self, dot: Dot, packed: PackedBuf) {
+        if only_document(self).is_some() {
+            let new = CellUpdate::Single { dot, value: packed.as_packed(), expire_at: None };
+            self.collections[0].update(DOCUMENT_NAME, |_| new);
+            return self.collections[0].shrink_to_fit();
         }
-        is_current
+        self.string = register_of(dot, packed);
     }
 }
 

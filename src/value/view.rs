@@ -2,18 +2,20 @@
 
 use std::borrow::Cow;
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{Actor, NodeId};
-use kvorum_base::time::UnixMs;
+use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::unlikely;
 use kvorum_causality::context::VersionVector;
 
 use super::collection_view::CollectionView;
 use super::compressed::PackedBytes;
 use super::context_token::TokenSigner;
+use super::document::OpenDocument;
 use super::entry::Entry;
 
 /// A Redis value type.
@@ -132,6 +134,12 @@ pub trait KeyReader {
     /// key.
     fn history(&self, _key: &[u8]) -> Option<Entry> {
         None
+    }
+
+    /// Opens the long document of `key`, which the write `dot` has stored. A store keeps the result
+    /// for later commands.
+    fn open_document(&self, _key: &[u8], _dot: Dot, stored: PackedBytes<'_>) -> Arc<OpenDocument> {
+        Arc::new(OpenDocument::new(stored))
     }
 
     /// The version vector of `key`.

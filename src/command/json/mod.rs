@@ -1,29 +1,31 @@
 //! JSON documents: the `JSON.*` commands.
 //!
-//! A document is [stored as its compact text](kvorum_value::document). A command parses that, and a
-//! write prints the whole tree again. So a write that fails has changed nothing.
+//! A document is [stored as its compact text](kvorum_value::document). A command searches that,
+//! and a write collects splices of it. So a write that fails has changed nothing.
 //!
 //! A `$` path is answered with a list of all matches, in which null stands for one of another type.
 //! A legacy path gets the first match of a read or the last of a write, and usually an error if
 //! there is none. The exceptions, and the errors without a code, are Redis's.
 
 mod error;
+mod format;
 mod read;
 pub(crate) mod specs;
 #[cfg(test)]
 mod tests;
 pub(crate) mod write;
 
+use kvorum_json::edit::SPLICED_CHANGES_MAX;
 use kvorum_json::limits::WorkBudget;
-use kvorum_json::parse::parse_json;
 use kvorum_json::path::JsonPath;
-use kvorum_json::value::{Json, JsonNumber};
+use kvorum_json::value::JsonNumber;
 use kvorum_resp::reply::Reply;
-use kvorum_value::document::DOCUMENT_NAME;
+use kvorum_value::document::DocumentText;
 use kvorum_value::number::parse_strict_integer;
-use kvorum_value::view::ValueKind;
+use kvorum_value::view::{KeyReader, ValueKind};
 
-use crate::spec::CommandContext;
+use crate::spec::flags::Flag;
+use crate::spec::{CommandContext, Spec};
 
 use error::{DocumentError, DocumentResult, WRONG_TYPE};
 
@@ -50,25 +52,52 @@ fn run<'a, 'r>(
     }
 }
 
-/// The text of the document at `key`. That of a cold one is empty, and the command runs again.
-fn load(call: &CommandContext<'_, '_>, key: &[u8]) -> DocumentResult<Option<Vec<u8>>> {
+/// Whether a command changes one place or a short part of the document at `key`, and so takes little
+/// time however long that is.
+pub fn is_local_edit(spec: &Spec, args: &[&[u8]], keys: &dyn KeyReader, key: &[u8]) -> bool {
+    const SEARCHED_SIZE_MAX: usize = 64 << 10;
+    let budget = &WorkBudget::default();
+    let searched_size = |path: &JsonPath<'_>| {
+        let view = keys.view(key)?;
+        let elements = view.collection(ValueKind::Json).ok()?;
+        let text = DocumentText::indexed(keys, key, &elements);
+        text.search(budget).searched_size(path).ok()
+    };
+    let is_local = |at| {
+        path_at(args, at, budget).is_ok_and(|path| {
+            path.is_single() || searched_size(&path).is_some_and(|size| size <= SEARCHED_SIZE_MAX)
+        })
+    };
+    let colons = |text: &[u8]| text.iter().filter(|&&byte| byte == b':').count();
+    match (spec.name, args) {
+        ("json.strappend", [_, _, _]) => true,
+        ("json.merge", [_, _, _, patch, ..]) if colons(patch) > SPLICED_CHANGES_MAX => false,
+        ("json.arrpop", _) => is_local(format::pop_path_position(args)),
+        _ => spec.flags.has(Flag::EditsDocument) && is_local(2),
+    }
+}
+
+/// The document at `key`, with an index if `is_searched`. The text of a cold one is empty, and the
+/// command runs again.
+fn load<'r>(
+    call: &CommandContext<'_, 'r>,
+    key: &[u8],
+    is_searched: bool,
+) -> DocumentResult<Option<DocumentText<'r>>> {
     let Some(view) = call.views.view(key) else { return Ok(None) };
     let elements = view.collection(ValueKind::Json).map_err(|_| WRONG_TYPE)?;
-    Ok(Some(elements.get(DOCUMENT_NAME).map_or_else(Vec::new, |it| it.value.into_owned())))
+    Ok(Some(match is_searched {
+        true => DocumentText::indexed(call.views, key, &elements),
+        false => DocumentText::whole(&elements),
+    }))
 }
 
-/// Adds the size of `text` to a command's `total`.
-fn add_size(total: &mut usize, text: Option<&[u8]>) -> DocumentResult<()> {
+/// Adds the size of a text to a command's `total`.
+fn add_size(total: &mut usize, size: usize) -> DocumentResult<()> {
     const TOO_LARGE: DocumentError =
         DocumentError::fixed("ERR the documents of one command may have at most 192 MB together");
-    *total += text.map_or(0, <[u8]>::len);
+    *total += size;
     (*total <= TOTAL_SIZE_MAX).then_some(()).ok_or(TOO_LARGE)
-}
-
-/// Parses a document or an argument, which adds to the budget.
-fn parse<'t>(text: &'t [u8], budget: &WorkBudget) -> DocumentResult<Json<'t>> {
-    budget.allow_input(text.len());
-    Ok(parse_json(text, None)?)
 }
 
 /// The path at a position of the request, or else the legacy root.

@@ -18,7 +18,12 @@ const fn read_spec(name: &'static str, arity: i32, run: CommandFn, summary: &'st
     Spec::new(name, arity, ExecKind::Slot(run))
         .flags(&[Readonly], JSON)
         .keys(const { &[KeySpec::at(1, READS)] })
-        .docs(CommandGroup::Json, "1.0.0", "O(N) in the size of the document", summary)
+        .docs(
+            CommandGroup::Json,
+            "1.0.0",
+            "O(N) in the size of the values that the path visits",
+            summary,
+        )
         .args(const { &[KEY, PATH.optional()] })
 }
 
@@ -42,6 +47,10 @@ const INDEX: Arg = Arg::integer("index");
 const START: Arg = Arg::integer("start");
 const STOP: Arg = Arg::integer("stop");
 const CONDITIONS: &[Arg] = &[Arg::pure_token("nx", "NX"), Arg::pure_token("xx", "XX")];
+const EXPAND: Arg = Arg::pure_token("expand", "EXPAND");
+const EXPAND1: Arg = Arg::pure_token("expand1", "EXPAND1");
+const GET_FORMATS: &[Arg] = &[Arg::pure_token("string", "STRING"), EXPAND1, EXPAND];
+const POP_FORMATS: &[Arg] = &[Arg::pure_token("strings", "STRINGS"), EXPAND1, EXPAND];
 const PRECISIONS: &[Arg] = &[
     Arg::pure_token("bf16", "BF16"),
     Arg::pure_token("fp16", "FP16"),
@@ -75,7 +84,11 @@ pub(crate) const SPECS: &[Spec] = &[
         write::arrpop,
         "Takes an element from arrays, by default the last",
     )
-    .args(&[KEY, Arg::block("place", &[PATH, INDEX.optional()]).optional()]),
+    .args(&[
+        KEY,
+        Arg::oneof("format", POP_FORMATS).token("FORMAT").optional(),
+        Arg::block("place", &[PATH, INDEX.optional()]).optional(),
+    ]),
     shrink_spec("json.arrtrim", 5, write::arrtrim, "Keeps only a range of arrays")
         .args(&[KEY, PATH, START, STOP]),
     shrink_spec("json.clear", -2, write::clear, "Empties arrays and objects, and zeroes numbers")
@@ -101,6 +114,7 @@ pub(crate) const SPECS: &[Spec] = &[
         Arg::string("indent").token("INDENT").optional(),
         Arg::string("newline").token("NEWLINE").optional(),
         Arg::string("space").token("SPACE").optional(),
+        Arg::oneof("format", GET_FORMATS).token("FORMAT").optional(),
         PATH.optional().multiple(),
     ]),
     write_spec("json.merge", -4, write::merge, "Applies a merge patch (RFC 7396)").since("2.6.0"),
@@ -114,6 +128,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .args(&[Arg::block("write", &[KEY, PATH, VALUE]).multiple()]),
     write_spec("json.numincrby", 4, write::numincrby, "Adds to numbers"),
     write_spec("json.nummultby", 4, write::nummultby, "Multiplies numbers"),
+    write_spec("json.numpowby", 4, write::numpowby, "Raises numbers to a power"),
     read_spec("json.objkeys", -2, read::objkeys, "Lists the names in objects"),
     read_spec("json.objlen", -2, read::objlen, "Counts the members of objects"),
     read_spec("json.resp", -2, read::resp, "Reads values as nested replies"),

@@ -3,25 +3,28 @@
 use std::collections::BTreeMap;
 
 use kvorum_base::events::EventClass;
-use kvorum_json::compact::compact_text;
-use kvorum_json::edit::{DocumentEditor, PutMode};
+use kvorum_json::bson::bson_to_text;
+use kvorum_json::document::Document;
+use kvorum_json::edit::DocumentEditor;
 use kvorum_json::error::JsonError;
+use kvorum_json::index::TextIndex;
 use kvorum_json::limits::WorkBudget;
-use kvorum_json::parse::parse_json;
+use kvorum_json::new_value::NewValue;
+use kvorum_json::parse::{parse_json, parse_scalar};
 use kvorum_json::path::JsonPath;
 use kvorum_json::precision::FloatPrecision;
-use kvorum_json::print::document_text;
-use kvorum_json::value::{Json, JsonNumber};
+use kvorum_json::tree_edit::PutMode;
+use kvorum_json::value::{Arithmetic, Json};
 use kvorum_resp::reply::{Protocol, Reply};
-use kvorum_value::document::DOCUMENT_NAME;
-use kvorum_value::mutation::{Edit, Mutation};
+use kvorum_value::document::DocumentText;
+use kvorum_value::mutation::Mutation;
 use kvorum_value::view::ValueKind;
 
 use super::error::{DocumentError, DocumentResult, EXPECTED_STRING, NO_ARRAY, NO_KEY, WRONG_TYPE};
-use super::read::text_of;
-use super::{
-    add_size, integer_at, load, parse, path_at, reply_len, reply_number, reply_or_null, run,
+use super::format::{
+    is_bson, parse_reply_format, pop_path_position, reply_expanded, require_resp3, text_of,
 };
+use super::{add_size, integer_at, load, path_at, reply_len, reply_number, reply_or_null, run};
 use crate::spec::CommandContext;
 use crate::spec::error::CommandError;
 use crate::spec::event::{KeyEvent, KeyEvents};
@@ -46,26 +49,23 @@ fn exists(call: &CommandContext<'_, '_>, key: &[u8]) -> DocumentResult<bool> {
     }
 }
 
-/// Replaces the document at `key`, and keeps its TTL.
-fn store<'a>(call: &mut CommandContext<'a, '_>, key: &'a [u8], text: Vec<u8>, events: KeyEvents) {
-    let edit = Edit::field(DOCUMENT_NAME, text);
-    call.mutations.push((key, Mutation::edit_one(ValueKind::Json, edit), events));
+/// The write that makes the changes of `editor` to the document `old`, if it has any.
+fn mutation_of<'a>(old: &[u8], editor: DocumentEditor<'_>) -> DocumentResult<Option<Mutation<'a>>> {
+    let size = editor.size();
+    Ok(editor.finish()?.map(|splices| Mutation::splice_document(old, splices, size)))
 }
 
 /// Runs `edit` on the existing document of the request's key, and stores the result.
-fn edit_document<'a, T>(
-    call: &mut CommandContext<'a, '_>,
+fn edit_document<T>(
+    call: &mut CommandContext<'_, '_>,
     budget: &WorkBudget,
     events: KeyEvents,
-    // The arguments are passed so that the tree may borrow from them.
-    edit: impl for<'t> FnOnce(&mut DocumentEditor<'t>, &'t [&'a [u8]]) -> DocumentResult<T>,
+    edit: impl FnOnce(&mut DocumentEditor<'_>) -> DocumentResult<T>,
 ) -> DocumentResult<T> {
-    let text = load(call, call.args[1])?.ok_or(NO_KEY)?;
-    let mut editor = DocumentEditor::new(parse(&text, budget)?, budget);
-    let result = edit(&mut editor, call.args)?;
-    if editor.is_changed {
-        store(call, call.args[1], document_text(&editor.root, text.len())?, events);
-    }
+    let (key, text) = (call.args[1], load(call, call.args[1], true)?.ok_or(NO_KEY)?);
+    let mut editor = DocumentEditor::new(text.search(budget));
+    let result = edit(&mut editor)?;
+    call.mutations.extend(mutation_of(text.bytes(), editor)?.map(|change| (key, change, events)));
     Ok(result)
 }
 
@@ -91,67 +91,74 @@ fn parse_precision(word: &[u8]) -> DocumentResult<FloatPrecision> {
     found.ok_or(DocumentError::fixed("ERR invalid FPHA type"))
 }
 
-fn parse_set_options(words: &[&[u8]]) -> DocumentResult<(PutMode, Option<FloatPrecision>)> {
-    let (mut mode, mut precision, mut words) = (PutMode::Set, None, words.iter());
+/// The options of JSON.SET and JSON.MERGE.
+struct PutOptions {
+    mode: PutMode,
+    precision: Option<FloatPrecision>,
+    is_bson: bool,
+}
+
+fn parse_set_options(words: &[&[u8]]) -> DocumentResult<PutOptions> {
+    let mut options = PutOptions { mode: PutMode::Set, precision: None, is_bson: false };
+    let mut words = words.iter();
     while let Some(word) = words.next() {
-        match mode {
-            PutMode::Set if is_keyword(word, "NX") => mode = PutMode::IfAbsent,
-            PutMode::Set if is_keyword(word, "XX") => mode = PutMode::IfPresent,
-            _ if is_keyword(word, "FPHA") => {
-                let name = words.next().ok_or(CommandError::Arity("json.set"))?;
-                precision = Some(parse_precision(name)?);
-            }
+        let mut value = || words.next().ok_or(CommandError::Arity("json.set"));
+        match options.mode {
+            PutMode::Set if is_keyword(word, "NX") => options.mode = PutMode::IfAbsent,
+            PutMode::Set if is_keyword(word, "XX") => options.mode = PutMode::IfPresent,
+            _ if is_keyword(word, "FPHA") => options.precision = Some(parse_precision(value()?)?),
+            _ if is_keyword(word, "FORMAT") => options.is_bson = is_bson(value()?)?,
             _ => return Err(CommandError::Syntax.into()),
         }
     }
-    Ok((mode, precision))
+    Ok(options)
 }
 
 /// Whether a JSON.SET is conditional, or keeps a part of the document.
 pub(super) fn set_reads_document(args: &[&[u8]]) -> bool {
     !matches!(args, [_, _, b"$" | b".", _, options @ ..]
-        if matches!(parse_set_options(options), Ok((PutMode::Set, _))))
+        if matches!(parse_set_options(options), Ok(PutOptions { mode: PutMode::Set, .. })))
 }
 
-/// `JSON.SET key path value [NX | XX] [FPHA format]`.
+/// `JSON.SET key path value [NX | XX] [FPHA precision] [FORMAT format]`.
 pub(super) fn set(call: &mut CommandContext<'_, '_>) {
     run(call, |call, budget| put(call, budget, parse_set_options(&call.args[4..])?, JSON_SET));
 }
 
-/// `JSON.MERGE key path value`.
+/// `JSON.MERGE key path value [FORMAT format]`.
 pub(super) fn merge(call: &mut CommandContext<'_, '_>) {
-    run(call, |call, budget| match call.args.len() {
-        4 => put(call, budget, (PutMode::Merge, None), events!("json.merge")),
-        _ => Err(CommandError::Syntax.into()),
+    run(call, |call, budget| {
+        let is_bson = match call.args[4..] {
+            [] => false,
+            [word, format] if is_keyword(word, "FORMAT") => is_bson(format)?,
+            _ => return Err(CommandError::Syntax.into()),
+        };
+        let options = PutOptions { mode: PutMode::Merge, precision: None, is_bson };
+        put(call, budget, options, events!("json.merge"))
     });
 }
 
 fn put(
     call: &mut CommandContext<'_, '_>,
     budget: &WorkBudget,
-    (mode, precision): (PutMode, Option<FloatPrecision>),
+    PutOptions { mode, precision, is_bson }: PutOptions,
     events: KeyEvents,
 ) -> DocumentResult<()> {
     let (key, path, text) = (call.args[1], path_at(call.args, 2, budget)?, call.args[3]);
-    let value = || parse_json(text, precision);
-    budget.allow_input(text.len());
+    let value = || match is_bson {
+        true => NewValue::parse(&bson_to_text(text)?, precision),
+        false => NewValue::parse(text, precision),
+    };
     let is_written = match (mode, exists(call, key)?, path.is_root()) {
         (PutMode::IfPresent, false, _) | (PutMode::IfAbsent, true, true) => {
             value().map(|_| false)?
         }
         (_, false, false) => return Err(value().map(|_| NOT_AT_ROOT)?),
         (PutMode::Merge, true, _) | (_, true, false) => {
-            edit_document(call, budget, events, |editor, args| {
-                Ok(editor.put(&path, &parse_json(args[3], precision)?, mode)?)
-            })?
+            edit_document(call, budget, events, |editor| Ok(editor.put(&path, &value()?, mode)?))?
         }
         (_, _, true) => {
-            let stored = if precision.is_some() {
-                document_text(&value()?, text.len())
-            } else {
-                compact_text(text)
-            };
-            store(call, key, stored?, events);
+            call.mutations.push((key, Mutation::set_document(value()?.into_text()), events));
             true
         }
     };
@@ -173,16 +180,16 @@ pub(super) fn mset(call: &mut CommandContext<'_, '_>) {
         let (mut read_size, mut written_size) = (0, 0);
         for write in call.args[1..].chunks(3) {
             if !writes.contains_key(write[0]) {
-                let old = load(call, write[0])?;
-                add_size(&mut read_size, old.as_deref())?;
+                let old = load(call, write[0], true)?;
+                add_size(&mut read_size, old.as_ref().map_or(0, |old| old.bytes().len()))?;
                 documents.push((write[0], old));
             }
             writes.entry(write[0]).or_default().push(write);
         }
         for (key, old) in documents {
-            if let Some(new) = set_all(old.as_deref(), &writes[key], budget)? {
-                add_size(&mut written_size, Some(&new))?;
-                store(call, key, new, events!("json.mset"));
+            if let Some((change, size)) = set_all(old.as_ref(), &writes[key], budget)? {
+                add_size(&mut written_size, size)?;
+                call.mutations.push((key, change, events!("json.mset")));
             }
         }
         call.reply.ok();
@@ -190,33 +197,26 @@ pub(super) fn mset(call: &mut CommandContext<'_, '_>) {
     });
 }
 
-/// The text after the writes of a JSON.MSET to one key, if they change it. Their paths are checked
-/// against the old document, and a write is skipped if an earlier one has removed its place.
-fn set_all(
-    old: Option<&[u8]>,
+/// What the writes of a JSON.MSET change in one document, if anything, and its new size.
+fn set_all<'a>(
+    old: Option<&DocumentText<'_>>,
     writes: &[&[&[u8]]],
     budget: &WorkBudget,
-) -> DocumentResult<Option<Vec<u8>>> {
-    let root = old.map(|text| parse(text, budget)).transpose()?;
-    let (mut editor, mut paths) =
-        (DocumentEditor::new(root.unwrap_or_default(), budget), Vec::new());
+) -> DocumentResult<Option<(Mutation<'a>, usize)>> {
+    const NOTHING: &[u8] = b"null";
+    let mut parsed = Vec::with_capacity(writes.len());
     for write in writes {
         let path = path_at(write, 1, budget)?;
         if old.is_none() && !path.is_root() {
             return Err(NOT_AT_ROOT);
         }
-        // Each write may search as much as a JSON.SET would.
-        budget.allow_input(old.map_or(0, <[u8]>::len));
-        editor.check_put(&path)?;
-        paths.push(path);
+        parsed.push((path, NewValue::parse(write[2], None)?));
     }
-    for (write, path) in writes.iter().zip(&paths) {
-        match editor.put(path, &parse(write[2], budget)?, PutMode::Set) {
-            Ok(_) | Err(JsonError::AmbiguousPath | JsonError::MissingElement) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(editor.is_changed.then(|| document_text(&editor.root, 0)).transpose()?)
+    let new = || Document::new(NOTHING, TextIndex::NONE, budget);
+    let mut editor = DocumentEditor::new(old.map_or_else(new, |old| old.search(budget)));
+    editor.put_all(&parsed)?;
+    let size = editor.size();
+    Ok(mutation_of(old.map_or(NOTHING, DocumentText::bytes), editor)?.map(|change| (change, size)))
 }
 
 /// `JSON.DEL key [path]` and JSON.FORGET. The key goes with the last child of its root.
@@ -227,14 +227,13 @@ pub(super) fn del(call: &mut CommandContext<'_, '_>) {
         let (count, is_gone) = match exists(call, key)? {
             false => (0, false),
             true if path.is_root() => (1, true),
-            true => edit_document(call, budget, DEL, |editor, _| {
+            true => edit_document(call, budget, DEL, |editor| {
                 let count = editor.delete(&path)?;
-                let is_gone = count > 0 && editor.root.child_count() == 0;
-                editor.is_changed &= !is_gone;
-                Ok((count, is_gone))
+                Ok((count, count > 0 && editor.size() == "[]".len()))
             })?,
         };
         if is_gone {
+            call.mutations.clear();
             call.mutations.push((key, Mutation::Delete, DEL));
         }
         reply_len(call.reply, count);
@@ -249,7 +248,7 @@ pub(super) fn clear(call: &mut CommandContext<'_, '_>) {
             return Err(CommandError::Arity("json.clear").into());
         }
         let (path, events) = (path_at(call.args, 2, budget)?, events!("json.clear"));
-        let count = edit_document(call, budget, events, |editor, _| Ok(editor.clear(&path)?))?;
+        let count = edit_document(call, budget, events, |editor| Ok(editor.clear(&path)?))?;
         reply_len(call.reply, count);
         Ok(())
     });
@@ -260,7 +259,7 @@ pub(super) fn toggle(call: &mut CommandContext<'_, '_>) {
     const NO_BOOL: DocumentError = DocumentError::fixed("ERR Path does not exist or not a bool");
     run(call, |call, budget| {
         let (path, events) = (path_at(call.args, 2, budget)?, events!("json.toggle"));
-        let flags = edit_document(call, budget, events, |editor, _| Ok(editor.toggle(&path)?))?;
+        let flags = edit_document(call, budget, events, |editor| Ok(editor.toggle(&path)?))?;
         reply_results(
             call.reply,
             flags,
@@ -275,31 +274,31 @@ pub(super) fn toggle(call: &mut CommandContext<'_, '_>) {
 
 /// `JSON.NUMINCRBY key path number`.
 pub(super) fn numincrby(call: &mut CommandContext<'_, '_>) {
-    calculate(call, JsonNumber::plus, events!("json.numincrby"));
+    calculate(call, Arithmetic::Add, events!("json.numincrby"));
 }
 
 /// `JSON.NUMMULTBY key path number`.
 pub(super) fn nummultby(call: &mut CommandContext<'_, '_>) {
-    calculate(call, JsonNumber::times, events!("json.nummultby"));
+    calculate(call, Arithmetic::Multiply, events!("json.nummultby"));
 }
 
-fn calculate(
-    call: &mut CommandContext<'_, '_>,
-    operation: fn(JsonNumber, JsonNumber) -> Result<JsonNumber, JsonError>,
-    events: KeyEvents,
-) {
+/// `JSON.NUMPOWBY key path number`.
+pub(super) fn numpowby(call: &mut CommandContext<'_, '_>) {
+    calculate(call, Arithmetic::Power, events!("json.numpowby"));
+}
+
+fn calculate(call: &mut CommandContext<'_, '_>, operation: Arithmetic, events: KeyEvents) {
     const NO_NUMBER: DocumentError =
         DocumentError::fixed("ERR Path does not exist or does not contains a number");
     run(call, |call, budget| {
         let path = path_at(call.args, 2, budget)?;
-        // As in Redis, a bad operand fails only at a number.
-        let operand = match parse_json(call.args[3], None) {
-            Ok(Json::Number(operand)) => Ok(operand),
+        let operand = match parse_scalar(call.args[3]) {
+            Ok(Some(Json::Number(operand))) => Ok(operand),
             Ok(_) => Err(JsonError::Syntax("bad input number".into())),
             Err(error) => Err(JsonError::Syntax(format!("ERR {error}"))),
         };
-        let results = edit_document(call, budget, events, |editor, _| {
-            Ok(editor.map_numbers(&path, &|number| operation(number, operand.clone()?))?)
+        let results = edit_document(call, budget, events, |editor| {
+            Ok(editor.calculate(&path, operation, &operand)?)
         })?;
         if call.reply.protocol == Protocol::Resp3 {
             return reply_results(call.reply, results, None, reply_number);
@@ -323,16 +322,12 @@ pub(super) fn strappend(call: &mut CommandContext<'_, '_>) {
             Some(text) => (path_at(call.args, 2, budget)?, *text),
             None => (JsonPath::LEGACY_ROOT, call.args[2]),
         };
-        budget.allow_input(text.len());
-        let sizes =
-            edit_document(call, budget, events!("json.strappend"), |editor, _| match parse_json(
-                text, None,
-            )
-            .map_err(DocumentError::with_code)?
-            {
-                Json::String(suffix) => Ok(editor.append_text(&path, &suffix)?),
+        let sizes = edit_document(call, budget, events!("json.strappend"), |editor| {
+            match parse_scalar(text).map_err(DocumentError::with_code)? {
+                Some(Json::String(suffix)) => Ok(editor.append_text(&path, &suffix)?),
                 _ => Err(EXPECTED_STRING),
-            })?;
+            }
+        })?;
         reply_results(call.reply, sizes, path.is_legacy.then_some(NO_STRING), reply_len)
     });
 }
@@ -356,31 +351,47 @@ fn insert(
     events: KeyEvents,
 ) -> DocumentResult<()> {
     let path = path_at(call.args, 2, budget)?;
-    let lengths = edit_document(call, budget, events, |editor, args| {
-        Ok(editor.insert(&path, index, &args[3 + usize::from(index.is_some())..])?)
+    let texts = &call.args[3 + usize::from(index.is_some())..];
+    let lengths = edit_document(call, budget, events, |editor| {
+        Ok(editor.insert(&path, index, &NewValue::array_of(texts)?)?)
     })?;
     reply_results(call.reply, lengths, path.is_legacy.then_some(NO_ARRAY), reply_len)
 }
 
-/// `JSON.ARRPOP key [path [index]]`.
+/// `JSON.ARRPOP key [FORMAT format] [path [index]]`.
 pub(super) fn arrpop(call: &mut CommandContext<'_, '_>) {
+    const NEEDS_TEXT: DocumentError =
+        DocumentError::fixed("Legacy paths are supported only with FORMAT STRINGS");
     run(call, |call, budget| {
-        let path = path_at(call.args, 2, budget)?;
+        let (path_position, mut expansion) = (pop_path_position(call.args), None);
+        if path_position > 2 {
+            expansion = parse_reply_format(call.args[3], "STRINGS")?;
+            require_resp3(call.reply)?;
+        }
+        let path = path_at(call.args, path_position, budget)?;
+        if path.is_legacy && expansion.is_some() {
+            return Err(NEEDS_TEXT);
+        }
         // Redis ignores an index that is no integer, and replicates the request as it is.
-        let index = integer_at(call.args, 3).ok().flatten().unwrap_or(-1);
-        let texts = edit_document(call, budget, events!("json.arrpop"), |editor, _| {
-            let print =
-                |popped: Option<Json<'_>>| popped.map(|it| text_of(&it, budget)).transpose();
-            editor.pop(&path, index)?.into_iter().map(|it| Ok(it.map(print).transpose()?)).collect()
+        let index = integer_at(call.args, path_position + 1).ok().flatten().unwrap_or(-1);
+        let texts = edit_document(call, budget, events!("json.arrpop"), |editor| {
+            Ok(editor.pop(&path, index)?)
         })?;
-        reply_results(
-            call.reply,
-            texts,
-            path.is_legacy.then_some(NO_ARRAY),
-            |reply, text: Option<Vec<u8>>| {
-                reply_or_null(reply, text.as_deref(), Reply::bulk);
-            },
-        )
+        let Some(expansion) = expansion else {
+            return reply_results(
+                call.reply,
+                texts,
+                path.is_legacy.then_some(NO_ARRAY),
+                |reply, text| {
+                    reply_or_null(reply, text.as_deref(), Reply::bulk);
+                },
+            );
+        };
+        call.reply.array(texts.len());
+        texts.iter().try_for_each(|text| {
+            let text = text.as_ref().and_then(Option::as_deref).unwrap_or(b"null");
+            Ok(reply_expanded(call.reply, &parse_json(text, None)?, expansion, budget)?)
+        })
     });
 }
 
@@ -391,7 +402,7 @@ pub(super) fn arrtrim(call: &mut CommandContext<'_, '_>) {
         let (first, last) =
             (integer_at(call.args, 3)?.unwrap_or(0), integer_at(call.args, 4)?.unwrap_or(-1));
         let lengths =
-            edit_document(call, budget, events, |editor, _| Ok(editor.trim(&path, first, last)?))?;
+            edit_document(call, budget, events, |editor| Ok(editor.trim(&path, first, last)?))?;
         reply_results(call.reply, lengths, path.is_legacy.then_some(NO_ARRAY), reply_len)
     });
 }

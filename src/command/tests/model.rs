@@ -362,6 +362,10 @@ impl Model {
                 };
                 self.keys.insert(key.to_vec(), stored);
             }
+            Mutation::Splice(splices) => {
+                let whole = Mutation::set_spliced(self.view(key), splices);
+                self.apply(key, &whole);
+            }
             Mutation::Patch(edit) => {
                 edit.apply_to(&mut self.keys.get_mut(key).expect("a patch has a base").value);
             }

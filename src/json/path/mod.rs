@@ -7,7 +7,7 @@
 //! selector   "*"  │  string, …  │  index, …  │  [start] ":" [end] [":" [stride]]  │  "?" filter
 //! filter     test, joined by "&&" and then by "||"
 //! test       "(" filter ")"  │  operand [ ( == != < <= > >= =~ ) operand ]
-//! operand    "@" step …  │  "$" step …  │  string  │  number  │  true  │  false  │  null
+//! operand    ( "@" │ "$" ) [ name │ "*" ] step …  │  string  │  number  │  true  │  false  │  null
 //! ```
 
 mod parser;
@@ -83,14 +83,37 @@ impl<'a> JsonPath<'a> {
         self.steps.is_empty()
     }
 
-    /// The values that it matches.
-    pub fn select<'v>(
-        &'v self,
-        root: &'v Json<'v>,
-        budget: &'v WorkBudget,
-    ) -> Result<Vec<&'v Json<'v>>, JsonError> {
-        select::find_values(&self.steps, root, budget)
+    /// Whether it names at most one value, by a name or an index at each step.
+    pub fn is_single(&self) -> bool {
+        self.steps.iter().all(PathStep::is_single)
     }
+}
+
+impl PathStep<'_> {
+    pub(crate) fn is_single(&self) -> bool {
+        match self {
+            PathStep::Names(names) => names.len() == 1,
+            PathStep::Indexes(indexes) => indexes.len() == 1,
+            _ => false,
+        }
+    }
+}
+
+/// Whether a filter among `steps` has an operand that starts at `$`.
+pub(crate) fn mentions_root(steps: &[PathStep<'_>]) -> bool {
+    fn in_filter(filter: &PathFilter<'_>) -> bool {
+        let in_operand = |operand: &FilterOperand<'_>| match operand {
+            FilterOperand::Literal(_) => false,
+            FilterOperand::Current(steps) => mentions_root(steps),
+            FilterOperand::Root(_) => true,
+        };
+        match filter {
+            PathFilter::Any(parts) | PathFilter::All(parts) => parts.iter().any(in_filter),
+            PathFilter::Exists(operand) => in_operand(operand),
+            PathFilter::Compare(left, _, right) => in_operand(left) || in_operand(right),
+        }
+    }
+    steps.iter().any(|step| matches!(step, PathStep::Filter(filter) if in_filter(filter)))
 }
 
 fn syntax_error(position: usize, problem: impl std::fmt::Display) -> JsonError {

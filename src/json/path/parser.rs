@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::num::IntErrorKind;
 
 use super::{FilterOperand, FilterOperator, JsonPath, PathFilter, PathStep, syntax_error};
 use crate::error::JsonError;
@@ -99,6 +100,13 @@ impl<'a> PathParser<'a> {
         }
     }
 
+    /// Steps of which the first needs no dot.
+    fn bare_steps(&mut self) -> Result<Vec<PathStep<'a>>, JsonError> {
+        let is_bare = self.rest.starts_with(|first| is_name_char(first) || first == '*');
+        let first = is_bare.then(|| self.child()).transpose()?;
+        Ok(first.into_iter().chain(self.steps()?).collect())
+    }
+
     fn child(&mut self) -> Result<PathStep<'a>, JsonError> {
         if self.accept("[") {
             let selector = self.selector()?;
@@ -119,7 +127,7 @@ impl<'a> PathParser<'a> {
             return Ok(PathStep::Filter(Box::new(self.filter()?)));
         }
         if self.rest.starts_with(QUOTES) {
-            return self.separated(",", Self::string).map(PathStep::Names);
+            return self.separated(",", |parser| parser.string(false)).map(PathStep::Names);
         }
         let (before, start) = (self.rest, self.integer());
         if self.accept(":") {
@@ -135,12 +143,19 @@ impl<'a> PathParser<'a> {
         self.separated(",", index).map(PathStep::Indexes)
     }
 
+    /// One beyond 64 bits is as good as the nearest within them.
     fn integer(&mut self) -> Option<i64> {
-        self.word(|one| one.is_ascii_digit() || one == '-', |digits| digits.parse().ok())
+        let parse = |digits: &str| match digits.parse::<i64>().map_err(|why| *why.kind()) {
+            Err(IntErrorKind::PosOverflow) => Some(i64::MAX),
+            Err(IntErrorKind::NegOverflow) => Some(i64::MIN),
+            parsed => parsed.ok(),
+        };
+        self.word(|one| one.is_ascii_digit() || one == '-', parse)
     }
 
-    /// A backslash escapes only itself and quotes, so `"\d"` reaches a regular expression.
-    fn string(&mut self) -> Result<Cow<'a, str>, JsonError> {
+    /// A backslash escapes itself and quotes, and unless `is_pattern` what it does in JSON. Any other
+    /// stays, so `"\d"` reaches a regular expression.
+    fn string(&mut self, is_pattern: bool) -> Result<Cow<'a, str>, JsonError> {
         let mut chars = self.peek().chars();
         let quote = chars.next().filter(|first| QUOTES.contains(first));
         let (quote, mut text) = (quote.ok_or_else(|| self.expected("a string"))?, String::new());
@@ -148,6 +163,11 @@ impl<'a> PathParser<'a> {
             self.rest = chars.as_str();
             match one {
                 '\\' if self.rest.starts_with(['\\', '"', '\'']) => text.extend(chars.next()),
+                '\\' if !is_pattern => {
+                    let (decoded, rest) = decode_escape(self.rest).unwrap_or((one, self.rest));
+                    text.push(decoded);
+                    chars = rest.chars();
+                }
                 _ if one == quote => return Ok(text.into()),
                 _ => text.push(one),
             }
@@ -172,7 +192,7 @@ impl<'a> PathParser<'a> {
             let filter = self.filter()?;
             return self.require(")").map(|()| filter);
         }
-        let left = self.operand()?;
+        let left = self.operand(false)?;
         let operators = [
             ("==", FilterOperator::Equal),
             ("!=", FilterOperator::NotEqual),
@@ -183,26 +203,37 @@ impl<'a> PathParser<'a> {
             ("=~", FilterOperator::Matches(self.position())),
         ];
         Ok(match operators.into_iter().find(|(token, _)| self.accept(token)) {
-            Some((_, operator)) => PathFilter::Compare(left, operator, self.operand()?),
+            Some((token, operator)) => {
+                PathFilter::Compare(left, operator, self.operand(token == "=~")?)
+            }
             None => PathFilter::Exists(left),
         })
     }
 
-    fn operand(&mut self) -> Result<FilterOperand<'a>, JsonError> {
+    fn operand(&mut self, is_pattern: bool) -> Result<FilterOperand<'a>, JsonError> {
         if self.accept("@") {
-            return self.steps().map(FilterOperand::Current);
+            return self.bare_steps().map(FilterOperand::Current);
         }
         if self.accept("$") {
-            return self.steps().map(FilterOperand::Root);
+            return self.bare_steps().map(FilterOperand::Root);
         }
         if self.rest.starts_with(QUOTES) {
-            return self.string().map(Json::String).map(FilterOperand::Literal);
+            return self.string(is_pattern).map(Json::String).map(FilterOperand::Literal);
         }
         let is_part = |one: char| one.is_ascii_alphanumeric() || "+-.".contains(one);
         let literal = self.word(is_part, |word| parse_json(word.as_bytes(), None).ok());
         let expected = || self.expected("'@', '$', a string, a number, true, false, null");
         literal.map(FilterOperand::Literal).ok_or_else(expected)
     }
+}
+
+/// The character of the JSON escape that follows a backslash, and the text after it.
+fn decode_escape(text: &str) -> Option<(char, &str)> {
+    // A letter, a code point, or a surrogate pair.
+    [1, 5, 11].into_iter().find_map(|size| {
+        let (escape, rest) = text.split_at_checked(size)?;
+        Some((serde_json::from_str(&format!("\"\\{escape}\"")).ok()?, rest))
+    })
 }
 
 fn joined<'a>(

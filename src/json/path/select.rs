@@ -11,12 +11,15 @@ use crate::value::Json;
 /// The position of a value in each container around it, outermost first.
 pub(crate) type ValueLocation = Vec<u32>;
 
-pub(super) fn find_values<'v>(
+/// The matches in each of `roots`. If a filter mentions `$`, that is the first.
+pub(crate) fn find_values<'v>(
     steps: &'v [PathStep<'v>],
-    root: &'v Json<'v>,
+    roots: &'v [Json<'v>],
     budget: &'v WorkBudget,
 ) -> Result<Vec<&'v Json<'v>>, JsonError> {
-    let found = PathWalk::new(root, budget).follow(steps, root, None)?;
+    let Some(first) = roots.first() else { return Ok(Vec::new()) };
+    let starts = roots.iter().map(|root| (root, None)).collect();
+    let found = PathWalk::new(first, budget).follow(steps, starts)?;
     Ok(found.into_iter().map(|(value, _)| value).collect())
 }
 
@@ -25,7 +28,7 @@ pub(crate) fn find_locations(
     root: &Json<'_>,
     budget: &WorkBudget,
 ) -> Result<Vec<ValueLocation>, JsonError> {
-    let found = PathWalk::new(root, budget).follow(steps, root, Some(Vec::new()))?;
+    let found = PathWalk::new(root, budget).follow(steps, vec![(root, Some(Vec::new()))])?;
     Ok(found.into_iter().filter_map(|(_, location)| location).collect())
 }
 
@@ -36,7 +39,7 @@ pub(crate) fn position_of(index: i64, len: usize) -> usize {
 }
 
 /// A value, and its location if that is wanted.
-type PathMatch<'v> = (&'v Json<'v>, Option<ValueLocation>);
+type TreeMatch<'v> = (&'v Json<'v>, Option<ValueLocation>);
 
 struct PathWalk<'v> {
     root: &'v Json<'v>,
@@ -52,11 +55,9 @@ impl<'v> PathWalk<'v> {
     fn follow(
         &mut self,
         steps: &'v [PathStep<'v>],
-        start: &'v Json<'v>,
-        location: Option<ValueLocation>,
-    ) -> Result<Vec<PathMatch<'v>>, JsonError> {
+        mut found: Vec<TreeMatch<'v>>,
+    ) -> Result<Vec<TreeMatch<'v>>, JsonError> {
         self.budget.spend(1 + steps.len())?;
-        let mut found = vec![(start, location)];
         for step in steps {
             for parent in std::mem::take(&mut found) {
                 self.take_step(step, &parent, &mut found)?;
@@ -68,7 +69,7 @@ impl<'v> PathWalk<'v> {
         Ok(found)
     }
 
-    fn child(&self, parent: &PathMatch<'v>, at: usize) -> Result<Option<PathMatch<'v>>, JsonError> {
+    fn child(&self, parent: &TreeMatch<'v>, at: usize) -> Result<Option<TreeMatch<'v>>, JsonError> {
         let (value, location) = parent;
         // The price of a match also bounds the memory that matches take.
         self.budget.spend(2 + location.as_ref().map_or(0, |location| 2 + location.len() / 2))?;
@@ -79,8 +80,8 @@ impl<'v> PathWalk<'v> {
     fn take_step(
         &mut self,
         step: &'v PathStep<'v>,
-        parent: &PathMatch<'v>,
-        found: &mut Vec<PathMatch<'v>>,
+        parent: &TreeMatch<'v>,
+        found: &mut Vec<TreeMatch<'v>>,
     ) -> Result<(), JsonError> {
         let len = parent.0.child_count();
         let mut add = |walk: &Self, at| walk.child(parent, at).map(|child| found.extend(child));
@@ -116,11 +117,6 @@ impl<'v> PathWalk<'v> {
                     Some(child) if self.passes(filter, child)? => add(self, at),
                     _ => Ok(()),
                 }),
-            // As in Redis, a scalar is tested itself: `$.version[?(@ == 3)]`.
-            (PathStep::Filter(filter), scalar) => {
-                found.extend(self.passes(filter, scalar)?.then(|| parent.clone()));
-                Ok(())
-            }
             _ => Ok(()),
         }
     }
@@ -137,30 +133,46 @@ impl<'v> PathWalk<'v> {
                 let mut results = parts.iter().map(|part| self.passes(part, value));
                 results.find(|result| *result != neutral).unwrap_or(neutral)
             }
-            PathFilter::Exists(operand) => Ok(self.resolve(operand, value)?.is_some()),
+            PathFilter::Exists(operand) => Ok(!self.resolve(operand, value)?.is_empty()),
+            PathFilter::Compare(left, FilterOperator::NotEqual, right) => {
+                Ok(!self.holds_for_any((left, right), FilterOperator::Equal, value)?)
+            }
             PathFilter::Compare(left, operator, right) => {
-                match self.resolve(left, value)?.zip(self.resolve(right, value)?) {
-                    Some(pair) => {
-                        self.compare(pair, *operator, matches!(right, FilterOperand::Literal(_)))
-                    }
-                    None => Ok(matches!(operator, FilterOperator::NotEqual)),
-                }
+                self.holds_for_any((left, right), *operator, value)
             }
         }
     }
 
-    /// The value of an operand, if it has exactly one.
+    /// Whether a comparison holds for some value of each operand.
+    fn holds_for_any(
+        &mut self,
+        (left, right): (&'v FilterOperand<'v>, &'v FilterOperand<'v>),
+        operator: FilterOperator,
+        current: &'v Json<'v>,
+    ) -> Result<bool, JsonError> {
+        let is_literal = matches!(right, FilterOperand::Literal(_));
+        let (left, right) = (self.resolve(left, current)?, self.resolve(right, current)?);
+        for (one, _) in &left {
+            for (other, _) in &right {
+                if self.compare((one, other), operator, is_literal)? {
+                    return Ok(true);
+                }
+            }
+            self.budget.spend(right.len().saturating_sub(1))?;
+        }
+        Ok(false)
+    }
+
     fn resolve(
         &mut self,
         operand: &'v FilterOperand<'v>,
         current: &'v Json<'v>,
-    ) -> Result<Option<&'v Json<'v>>, JsonError> {
-        let found = match operand {
-            FilterOperand::Literal(value) => return Ok(Some(value)),
-            FilterOperand::Current(steps) => self.follow(steps, current, None)?,
-            FilterOperand::Root(steps) => self.follow(steps, self.root, None)?,
-        };
-        Ok(if let [(value, _)] = found[..] { Some(value) } else { None })
+    ) -> Result<Vec<TreeMatch<'v>>, JsonError> {
+        match operand {
+            FilterOperand::Literal(value) => Ok(vec![(value, None)]),
+            FilterOperand::Current(steps) => self.follow(steps, vec![(current, None)]),
+            FilterOperand::Root(steps) => self.follow(steps, vec![(self.root, None)]),
+        }
     }
 
     fn compare(
@@ -183,7 +195,7 @@ impl<'v> PathWalk<'v> {
             || order.map_or_else(|| left.is_same(right, self.budget), |it| Ok(it.is_eq()));
         match (operator, left, right) {
             (FilterOperator::Equal, ..) => is_equal(),
-            (FilterOperator::NotEqual, ..) => Ok(!is_equal()?),
+            (FilterOperator::NotEqual, ..) => unreachable!("it negates the whole comparison"),
             (FilterOperator::Order(holds), ..) => Ok(order.is_some_and(holds)),
             (FilterOperator::Matches(position), Json::String(text), Json::String(pattern)) => {
                 match self.patterns.search(pattern, text, self.budget)? {

@@ -1,6 +1,7 @@
 //! Text and CBOR in, text out.
 
 use super::model::random_value;
+use crate::bson::bson_to_text;
 use crate::cbor::parse_cbor;
 use crate::compact::{compact_in_one_pass, compact_text, reprint};
 use crate::error::JsonError;
@@ -22,6 +23,14 @@ fn stored_text_keeps_every_double() {
         let text = compact(&format!("{number:e}"));
         assert_eq!((text.parse(), &compact(&text)), (Ok(number), &text));
     }
+}
+
+#[test]
+fn one_pass_takes_escaped_names_unless_they_repeat() {
+    let quick = |text: &str| compact_in_one_pass(text.as_bytes());
+    assert_eq!(quick(r#"{"K\u00f6ln": 1, "a": 2}"#), Some(r#"{"Köln":1,"a":2}"#.into()));
+    assert_eq!(quick(r#"{"\u0061": 1, "a": 2}"#), None);
+    assert_eq!(quick(r#"{"\u000a": 1, "\n": 2}"#), None);
 }
 
 #[test]
@@ -103,6 +112,39 @@ fn cbor_is_read_with_typed_arrays_or_refused() {
             if let Ok(text) = read(&damaged) {
                 assert_eq!(compact_text(&text), Ok(text));
             }
+        }
+    }
+}
+
+#[test]
+fn bson_gives_the_value_of_its_first_member_or_is_refused() {
+    let container =
+        |members: &[u8]| [&(members.len() as u32 + 5).to_le_bytes(), members, &[0]].concat();
+    let array = container(b"\x080\0\x01\x0a1\0\x102\0\xff\xff\xff\xff\x013\0\0\0\0\0\0\0\xf8\x3f");
+    let object = container(&[&b"\x02s\0\x02\0\0\0\"\0\x04a\0"[..], &array].concat());
+    let nested =
+        (0..200).fold(Vec::new(), |inner, _| [&b"\x040\0"[..], &container(&inner)].concat());
+    let cases = [
+        (
+            [&b"\x03first\0"[..], &object, b"\x0anext\0"].concat(),
+            r#"{"s":"\"","a":[true,null,-1,1.5]}"#,
+        ),
+        (b"\x12n\0\x05\0\0\0\0\0\0\0".to_vec(), "5"),
+        (Vec::new(), "null"),
+        (
+            b"\x09date\0\x05\0\0\0\0\0\0\0".to_vec(),
+            "invalid BSON, or a type that JSON lacks, at byte 10",
+        ),
+        (nested, "recursion limit exceeded (128 levels)"),
+    ];
+    for (members, expected) in cases {
+        let bytes = container(&members);
+        assert_eq!(shown(bson_to_text(&bytes)), expected);
+        for (at, byte) in (0..bytes.len().min(70)).flat_map(|at| (0..=255).map(move |it| (at, it)))
+        {
+            let mut damaged = bytes.clone();
+            damaged[at] = byte;
+            assert!(bson_to_text(&damaged).ok().is_none_or(|text| compact_text(&text).is_ok()));
         }
     }
 }

@@ -4,18 +4,21 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use super::model::{EDITS, edit_tree, random_path, random_value};
+use super::model::{EDITS, edit_text, random_path, random_value};
 use crate::compact::compact_text;
+use crate::document::Document;
 use crate::edit::DocumentEditor;
 use crate::error::JsonError;
+use crate::index::TextIndex;
 use crate::limits::WorkBudget;
-use crate::parse::parse_json;
 use crate::path::JsonPath;
-use crate::print::{JsonPrinter, Spacing, document_text};
+use crate::print::{JsonPrinter, Spacing};
+use crate::read::DocumentReader;
+use crate::splice::spliced;
 
 const TOKENS: &str = r#"$ @ . .. * ..* [ ] [0,0,0,0] [?( [?@ [?$..* ) ( , : - 0 1e999 ' " \
     && || == < =~ é null -9223372036854775808 9223372036854775807
-    [?@=~'(x*)*y'] [?@=~@] [?$..[?$..*]] {99} (?i) ||$==$"#;
+    [?@=~'(x*)*y'] [?@=~@] [?$..[?$..*]] {99} (?i) ||$==$ ['\u00e9\n'] \ud83d [-2:] [?@*!=$*]"#;
 
 /// Many times what a whole budget takes on a busy machine. Work that is not charged has no bound.
 const HANG: Duration = Duration::from_secs(20);
@@ -34,12 +37,14 @@ fn damage(rng: &mut Rng, path: &mut Vec<u8>) {
 
 fn read_and_edit(rng: &mut Rng, text: &str, path: &[u8]) -> Result<(), JsonError> {
     let budget = WorkBudget::default();
-    let (path, root) =
-        (JsonPath::parse(path, &budget)?, parse_json(text.as_bytes(), None).unwrap());
-    JsonPrinter::new(Spacing::default(), &budget).array(&path.select(&root, &budget)?)?;
-    let mut editor = DocumentEditor::new(root, &budget);
-    if edit_tree(rng.usize(..EDITS), &mut editor, &path, text.as_bytes()) {
-        let stored = document_text(&editor.root, 0)?;
+    let path = JsonPath::parse(path, &budget)?;
+    let index = TextIndex::with_block_size(text.as_bytes(), rng.usize(1..200));
+    let document = Document::new(text.as_bytes(), &index, &budget);
+    let mut printer = JsonPrinter::new(Spacing::default(), &budget);
+    printer.array(&DocumentReader::new(document).select(&path)?)?;
+    let mut editor = DocumentEditor::new(document);
+    if edit_text(rng.usize(..EDITS), &mut editor, &path, text.as_bytes()).is_ok() {
+        let stored = spliced(text.as_bytes(), &editor.finish()?.unwrap_or_default());
         assert_eq!(compact_text(&stored), Ok(stored));
     }
     Ok(())

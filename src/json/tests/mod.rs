@@ -2,4 +2,5 @@
 
 mod codecs;
 mod fuzz;
+mod index;
 mod model;

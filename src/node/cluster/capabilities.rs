@@ -2,6 +2,8 @@
 //! with the previous one. A peer that lacks a feature of that release gets no link.
 
 use kvorum_runtime::host;
+use kvorum_storage::node_state::NodeState;
+use kvorum_storage::node_state::state_file::RecordLevel;
 
 /// A feature that a linked peer may lack. The value is its bit in the handshake, and never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,7 +25,19 @@ pub(crate) enum Capability {
     Histories = 51,
     /// [Copies of keys](kvorum_anti_entropy::key_copy) for damaged replicas, and scrubs.
     KeyCopies = 52,
+    /// Reads [patches of documents](kvorum_value::document_patch).
+    DocumentPatches = 53,
+    /// The cluster [takes them](crate::document_gate). Depends on the node's state.
+    PatchesAllowed = 54,
+    /// Reads the free disk in a [heartbeat](kvorum_membership::heartbeat).
+    FreeDisk = 55,
 }
+
+/// The capability by which a node announces that it allows each level of records.
+const LEVELS: [(RecordLevel, Capability); 2] = [
+    (RecordLevel::Documents, Capability::DocumentsAllowed),
+    (RecordLevel::DocumentPatches, Capability::PatchesAllowed),
+];
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -45,11 +59,26 @@ impl Capabilities {
         Capability::MemberSettings,
         Capability::Histories,
         Capability::KeyCopies,
+        Capability::DocumentPatches,
+        Capability::PatchesAllowed,
+        Capability::FreeDisk,
     ]);
 
     /// Those of this node.
     pub(crate) fn supported() -> Capabilities {
         if host::simulates_previous_release() { Self::PREVIOUS } else { Self::CURRENT }
+    }
+
+    /// These, without the levels of records that `state` does not allow yet.
+    pub(crate) fn announced(self, state: &NodeState) -> Capabilities {
+        let refused = LEVELS.iter().filter(|(level, _)| !state.allows(*level));
+        refused.fold(self, |rest, &(_, capability)| rest.without(capability))
+    }
+
+    /// The records that their node allows.
+    pub(crate) fn record_level(self) -> RecordLevel {
+        let allowed = LEVELS.iter().filter(|(_, capability)| self.has(*capability));
+        allowed.map(|&(level, _)| level).max().unwrap_or_default()
     }
 
     /// Whether they are of a release before the previous one.

@@ -21,8 +21,10 @@ use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::{error, info};
 use kvorum_storage::node_state::NodeState;
+use kvorum_storage::node_state::state_file::RecordLevel;
 
 use super::Cluster;
+use super::capabilities::Capability;
 use super::config_fingerprint::ConfigFingerprint;
 use super::handshake::HandshakeInfo;
 use super::history_check::describe_foreign;
@@ -46,7 +48,7 @@ pub(crate) enum PeerMismatch {
     Keyspaces,
     /// See [`super::history_check`].
     History,
-    /// It runs a release before the previous one.
+    /// It runs a release before the previous one, or that one after the upgrade has ended.
     Release,
 }
 
@@ -225,6 +227,15 @@ impl Cluster {
             );
             return refuse(PeerMismatch::Release, why);
         };
+        if node_state.allows(RecordLevel::DocumentPatches)
+            && !handshake.capabilities.has(Capability::DocumentPatches)
+        {
+            let why = format!(
+                "{node} runs 0.3.0, which cannot link with {me} since all members have run a later \
+                 release; upgrade {node}"
+            );
+            return refuse(PeerMismatch::Release, why);
+        }
         let topology = self.topology();
         let placement_differs = handshake.placement_hash != topology.placement_hash();
         let difference = if handshake.epoch != topology.epoch() {

@@ -88,6 +88,13 @@ impl Cluster {
         self.topology().epoch() > epoch || self.peers().any(|peer| epoch_of(peer) > epoch.0)
     }
 
+    /// Whether every peer has announced this node's topology on its current link.
+    pub(crate) fn is_topology_confirmed(&self) -> bool {
+        let epoch = self.topology().epoch().0;
+        let epochs = &self.fences.peer_epochs;
+        self.peers().all(|peer| epochs[usize::from(peer)].load(Ordering::Acquire) == epoch)
+    }
+
     /// Whether the cluster may have a later topology than this node: a peer has one, or this node's
     /// data directory is new and it has met no peer.
     pub(crate) fn may_lack_topology(&self) -> bool {

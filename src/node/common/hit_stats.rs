@@ -4,11 +4,15 @@
 //! threads do not contend on a counter for every key.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 
 use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::time::Dot;
 use kvorum_causality::context::VersionVector;
 use kvorum_metrics::counters::Metrics;
+use kvorum_value::compressed::PackedBytes;
 use kvorum_value::context_token::TokenSigner;
+use kvorum_value::document::OpenDocument;
 use kvorum_value::entry::Entry;
 use kvorum_value::view::{AccessInfo, KeyReader, KeyView};
 
@@ -84,6 +88,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         let found = self.views.view(key);
         self.record(found.is_some());
         found
+    }
+
+    fn open_document(&self, key: &[u8], dot: Dot, stored: PackedBytes<'_>) -> Arc<OpenDocument> {
+        self.views.open_document(key, dot, stored)
     }
 
     fn version_vector(&self, key: &[u8]) -> VersionVector {

@@ -47,7 +47,7 @@ const SCRIPT_WAIT: Duration = Duration::from_secs(1);
 /// Interval between checks for flushed keys to free.
 const FREE_EVERY: Duration = Duration::from_millis(50);
 
-/// Interval between checks for patched strings and long streams to compress.
+/// Interval between checks for patched values and long streams to compress.
 const COMPRESS_EVERY: Duration = Duration::from_secs(2);
 
 /// A smaller WAL is not compacted when idle.
@@ -118,24 +118,26 @@ impl Engine {
         }
     }
 
-    /// Compresses the patched strings and the chunks of sequences that have rested, forever.
+    /// Compresses the patched values and the chunks of sequences that have rested, forever.
     pub(crate) async fn compress_loop(&self) {
         loop {
             sleep(COMPRESS_EVERY).await;
             let groups = self.attached();
             for engine in groups.iter().map(|group| &**group).chain([self]) {
                 let store = &engine.store;
+                store.close_rested_documents(clock::now());
                 let vnodes = (0..store.vnode_count()).map(VnodeId);
                 let has_work =
-                    |&one: &VnodeId| store.has_patched_strings(one) || store.has_long_values(one);
+                    |&one: &VnodeId| store.has_patched_values(one) || store.has_long_values(one);
                 let due: Vec<_> = vnodes.filter(has_work).collect();
                 if !due.is_empty() && !engine.is_loading() {
                     let compress = |&vnode: &VnodeId| {
-                        store.compress_rested_strings(vnode, clock::now());
+                        store.compress_rested_values(vnode, clock::now());
                         store.compress_rested_chunks(vnode, clock::now());
                     };
                     block_in_place(|| due.iter().for_each(compress));
                 }
+                store.recount_patched_documents();
             }
         }
     }

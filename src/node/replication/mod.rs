@@ -190,6 +190,12 @@ impl Replication {
         self.peers[usize::from(peer)].supports(capability)
     }
 
+    /// Whether all members are linked, and they and this node have `capability`.
+    pub(super) fn do_all_support(&self, capability: Capability) -> bool {
+        Capabilities::supported().has(capability)
+            && self.cluster.peers().all(|it| self.is_linked(it) && self.supports(it, capability))
+    }
+
     /// Tells the store whether all members are linked.
     pub(super) fn update_store_links(&self, engine: &Engine) {
         engine

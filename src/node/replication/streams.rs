@@ -62,13 +62,11 @@ impl Replication {
         let (placement_hash, epoch) = (topology.placement_hash(), topology.epoch());
         let (incarnations, fingerprint) =
             (engine.node_state.peer_incarnations(), Some(self.cluster.config_fingerprint()));
-        let mut capabilities = match self.cluster.allows_together {
+        let capabilities = match self.cluster.allows_together {
             true => Capabilities::supported(),
             false => Capabilities::supported().without(Capability::LayoutTogether),
         };
-        if !engine.node_state.allows_documents() {
-            capabilities = capabilities.without(Capability::DocumentsAllowed);
-        }
+        let capabilities = capabilities.announced(&engine.node_state);
         let has_replaced_peer = peer.is_some_and(|peer| self.cluster.has_replaced(peer));
         let mut lineage = engine.node_state.lineage();
         // Until it has recovered, the loss of another disk may be the second one.

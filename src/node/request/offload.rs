@@ -19,6 +19,7 @@ use crate::common::{ColdKeys, Request, VnodeRequest, keys_of};
 use kvorum_base::events::EventClass;
 use kvorum_base::id::VnodeId;
 use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_command::json::is_local_edit;
 use kvorum_command::key::sort::has_key_patterns;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::AtomicCommand;
@@ -29,6 +30,7 @@ use kvorum_command::txn::{TxnRequest, TxnStep};
 use kvorum_command::zset::range::copied_size;
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::task::block_in_place;
+use kvorum_storage::node_state::state_file::RecordLevel;
 use kvorum_storage::store::vnode_read::VnodeRead;
 use kvorum_value::view::{KeyReader, KeyView, ViewValue};
 
@@ -106,7 +108,9 @@ impl LocalExecutor {
         args.iter().map(|arg| arg.len()).sum::<usize>() > LARGE
             || keys.any(|(vnode, key)| {
                 let is_large = |keys: &VnodeRead<'_>| {
-                    keys.has_collection_larger_than(key, LARGE) && !copies_little(keys, key)
+                    keys.has_collection_larger_than(key, LARGE)
+                        && !copies_little(keys, key)
+                        && !is_local_edit(spec, args, keys, key)
                 };
                 store.read_unless_busy(vnode, now, || false, is_large)
             })
@@ -160,7 +164,7 @@ impl LocalExecutor {
         let mark = out.bytes.len();
         call.run(&counted, out);
         let changes = &mut call.mutations;
-        let is_refused = !self.engine.node_state.allows_documents()
+        let is_refused = !self.engine.node_state.allows(RecordLevel::Documents)
             && changes.iter().any(|(_, change, _)| change.writes_new_document());
         if snapshot.is_incomplete() || is_refused {
             return OffLockAttempt::Unsupported;

@@ -20,9 +20,9 @@ pub(super) fn renew_ttls(
     dots_at: UnixMs,
 ) {
     for nth in 0..mutations.len() {
-        let (key, Mutation::Edit(_), _) = mutations[nth] else { continue };
+        let (key, Mutation::Edit(_) | Mutation::Splice(_), _) = mutations[nth] else { continue };
         let is_edit_or_other_key = |(other, change, _): &KeyMutation<'_>| {
-            *other != key || matches!(change, Mutation::Edit(_))
+            *other != key || matches!(change, Mutation::Edit(_) | Mutation::Splice(_))
         };
         let is_last = mutations[nth + 1..].iter().all(|(other, ..)| *other != key);
         if is_last

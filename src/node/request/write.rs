@@ -17,12 +17,15 @@ use kvorum_command::spec::fast_path::FastPath;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_resp::reply::Reply;
+use kvorum_storage::node_state::state_file::RecordLevel;
 use kvorum_storage::store::Store;
 use kvorum_storage::store::off_lock_write::KeySnapshot;
 use kvorum_storage::store::txn::{TxnGuard, stage_changes};
 use kvorum_storage::store::vnode_write::VnodeWrite;
 use kvorum_value::apply::ApplyError;
 use kvorum_value::entry::Entry;
+use kvorum_value::mutation::Mutation;
+use kvorum_value::view::KeyReader;
 
 use super::group::slot_locks::wanted_slots;
 use super::invoke::Invocation;
@@ -41,7 +44,7 @@ pub(super) struct WriteContext<'b> {
     has_peers: bool,
     /// Whether other regions coordinate these vnodes too.
     is_home_any: bool,
-    allows_documents: bool,
+    record_level: RecordLevel,
     pub(super) records: &'b mut CommandRecords,
     pub(super) events: &'b mut KeyspaceEvents,
 }
@@ -169,8 +172,14 @@ impl WriteContext<'_> {
         (key, change, events): &KeyMutation<'_>,
         previous_key: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        if unlikely!(!self.allows_documents) && change.writes_new_document() {
-            return Err(ApplyError::DocumentsUnsupported);
+        if unlikely!(self.record_level < RecordLevel::DocumentPatches) {
+            if self.record_level < RecordLevel::Documents && change.writes_new_document() {
+                return Err(ApplyError::DocumentsUnsupported);
+            }
+            if let Mutation::Splice(splices) = change {
+                let whole = Mutation::set_spliced(keys.view(key), splices);
+                return self.apply_unpatched(keys, &(key, whole, events), previous_key);
+            }
         }
         let has_events = self.events.is_enabled();
         let before =
@@ -185,6 +194,21 @@ impl WriteContext<'_> {
             self.events.changed(keys, (key, events), before, previous_key, self.expired_events);
         }
         Ok(())
+    }
+
+    /// Writes a whole document instead of its patch, which a member may not read.
+    #[cold]
+    #[inline(never)]
+    fn apply_unpatched(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        whole: &KeyMutation<'_>,
+        previous_key: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
+        match keys.has_space_for(whole.1.written_size()) {
+            true => self.apply(keys, whole, previous_key),
+            false => Err(ApplyError::NoSpace),
+        }
     }
 
     /// Takes a transaction's changes of the keys at which clients are blocked, so that its own batch
@@ -350,7 +374,7 @@ impl LocalExecutor {
             is_replica: !has_peers || self.is_replica_of(vnodes),
             has_peers,
             is_home_any: has_peers && self.is_home_any(vnodes),
-            allows_documents: self.engine.node_state.allows_documents(),
+            record_level: self.engine.node_state.record_level(),
             records,
             events,
         }

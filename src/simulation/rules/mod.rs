@@ -10,6 +10,7 @@ mod damaged_pages;
 mod data_loss;
 mod differing_settings;
 mod disk_stalls;
+mod document_patches;
 mod early_replies;
 mod expiry_deletes;
 mod failover;

@@ -120,6 +120,11 @@ impl Cluster {
 
 /// Machines and their disks.
 impl Cluster {
+    /// Sets the release that `node` runs from its next start.
+    pub(crate) fn set_previous_release(&self, node: usize, is_previous: bool) {
+        self.hosts.testbed.machine(node).is_previous_release.set(is_previous);
+    }
+
     pub(crate) fn set_clock_offset_s(&self, node: usize, offset_s: i64) {
         self.hosts.testbed.set_clock_offset_s(node, offset_s);
     }

@@ -196,7 +196,7 @@ fn parent_of(target: &Path) -> &Path {
 fn restored_state(state: &NodeStateFile) -> NodeStateFile {
     let boot = Boot(state.boot.0.saturating_add(BOOT_GAP).min(u16::MAX - 1));
     NodeStateFile {
-        allows_documents: state.allows_documents,
+        record_level: state.record_level,
         boot,
         starts: state.starts.clone(),
         clean: false,

@@ -22,7 +22,8 @@ impl Log {
     pub fn has_space_for(&self, vnode: VnodeId, size: u64) -> bool {
         let lane = self.lane_of(vnode);
         // The frame may begin a segment, and the one after it the next.
-        let needed = || size + lane.bytes_pending() + u64::from(lane.next_size());
+        let pending = || self.core.lanes.iter().map(|lane| lane.bytes_pending()).sum::<u64>();
+        let needed = || size + pending() + u64::from(lane.next_size());
         size <= u64::from(lane.next_size() / 2) || self.free_space() >= needed()
     }
 

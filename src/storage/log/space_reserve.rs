@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::time::UnixMs;
+use kvorum_runtime::lock::Mutex;
 
 use super::Log;
 use super::compaction_policy::LIMITED_SEGMENT_SIZE_MIN;
@@ -46,6 +47,9 @@ const FLUSHES_DIVISOR: u32 = 32;
 pub const TIGHT_FREE_MAX: u64 = PEER_FRAME_SIZE_MAX as u64 + (256 << 20);
 const TIGHT_AGE_MS_MAX: u64 = 10;
 
+/// A write may take this long to show in a replica's report of its disk.
+const REPORT_DELAY_MS: u64 = 2_000;
+
 fn reserve(space: DiskSpace, log_bytes: u64) -> u64 {
     let reserve = (log_bytes / LOG_DIVISOR).clamp(RESERVE_MIN, RESERVE_MAX);
     let reserve = reserve.max(2 * log_bytes / RECLAIMED_DIVISOR);
@@ -70,6 +74,12 @@ pub(super) struct SpaceState {
     free: AtomicU64,
     /// The free bytes of the replicas that its writes need; 0 if that is no limit.
     replica_free: AtomicU64,
+    /// The bytes that the log had appended when their report was made, or before.
+    appended_at_report: AtomicU64,
+    /// What that becomes next, and when it was measured.
+    next_report: Mutex<(u64, UnixMs)>,
+    /// The bytes of the transactions that have passed their check, and are not appended yet.
+    claimed: AtomicU64,
     /// Whether the largest transaction might not fit, and when that was measured.
     is_tight: AtomicBool,
     tight_at_ms: AtomicU64,
@@ -120,14 +130,41 @@ impl Log {
     }
 
     /// Records how many bytes are free on enough other replicas to acknowledge a write.
-    pub fn record_replica_space(&self, free: u64) {
+    pub fn record_replica_space(&self, free: u64, now: UnixMs) {
+        let mut next = self.space().next_report.lock();
+        if now.0.abs_diff(next.1.0) >= REPORT_DELAY_MS {
+            let (appended, _) = std::mem::replace(&mut *next, (self.appended_in_all(), now));
+            self.space().appended_at_report.store(appended, Relaxed);
+        }
         self.space().replica_free.store(free.max(1), Relaxed);
     }
 
-    /// Whether they can take a frame of `size` bytes, and then begin a segment.
+    fn appended_in_all(&self) -> u64 {
+        self.core.lanes.iter().map(|lane| lane.bytes_appended()).sum()
+    }
+
+    /// The free bytes of the last measurement, if there was one.
+    pub fn recorded_free_space(&self) -> Option<u64> {
+        (self.space().disk_size.load(Relaxed) > 0).then(|| self.space().free.load(Relaxed))
+    }
+
+    /// Sets `size` bytes aside until they are [released](Self::release_space). Returns those that
+    /// others have set aside.
+    pub(crate) fn claim_space(&self, size: u64) -> u64 {
+        self.space().claimed.fetch_add(size, Relaxed)
+    }
+
+    pub(crate) fn release_space(&self, size: u64) {
+        self.space().claimed.fetch_sub(size, Relaxed);
+    }
+
+    /// Whether they can take what their report lacks and a frame of `size` bytes, and then begin a
+    /// segment.
     pub(crate) fn has_replica_space_for(&self, size: u64) -> bool {
         let free = self.space().replica_free.load(Relaxed);
-        free == 0 || size <= free - free / LOG_DIVISOR
+        let reported = self.space().appended_at_report.load(Relaxed);
+        let unreported = || self.appended_in_all().saturating_sub(reported);
+        [0, u64::MAX].contains(&free) || size + unreported() <= free - free / LOG_DIVISOR
     }
 
     pub(super) fn free_space(&self) -> u64 {

@@ -39,7 +39,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
@@ -62,7 +62,7 @@ use directory_record::DirectoryRecord;
 use file_check::{DamagedFiles, check_files, lasting_files_in};
 use file_mirror::{FileChange, FileMirror};
 use log_owner::{LogOwner, discard_owners};
-use state_file::{NodeStateFile, PartialRepair, format, parse};
+use state_file::{NodeStateFile, PartialRepair, RecordLevel, format, parse};
 
 const FILE: &str = "life";
 
@@ -103,7 +103,7 @@ pub struct NodeState {
     /// As in `state_file`. Every write at W=1 reads it.
     has_sole_copies: AtomicBool,
     /// As in `state_file`. Every write reads it.
-    allows_documents: AtomicBool,
+    record_level: AtomicU8,
     /// Orders writes of the file `group` with [`NodeState::check_incarnation`], and those of
     /// `users` too with [`NodeState::compact_journals`]. Taken before `state_writes`.
     raft_writes: Mutex<()>,
@@ -223,7 +223,7 @@ impl NodeState {
             absent_peers,
             machine_boot_id: machine,
             layout: layout_made,
-            allows_documents: before.as_ref().is_some_and(|old| old.allows_documents),
+            record_level: before.as_ref().map(|old| old.record_level).unwrap_or_default(),
             rotated_identity,
             stamp: Some(lock.stamp.clone()),
             lineage,
@@ -247,7 +247,7 @@ impl NodeState {
             dir: dir.to_owned(),
             log_owner: LogOwner::of(&state),
             has_sole_copies: state.has_sole_copies.into(),
-            allows_documents: state.allows_documents.into(),
+            record_level: (state.record_level as u8).into(),
             state_file: Mutex::new(state),
             state_writes: Mutex::new(()),
             latest_incarnations: Mutex::new(met.clone()),
@@ -293,20 +293,41 @@ impl NodeState {
         }
     }
 
-    /// Whether the cluster takes JSON documents.
+    /// The records that the cluster takes.
     #[inline]
-    pub fn allows_documents(&self) -> bool {
-        self.allows_documents.load(Ordering::Relaxed)
+    pub fn record_level(&self) -> RecordLevel {
+        match self.record_level.load(Ordering::Relaxed) {
+            0 => RecordLevel::Basic,
+            1 => RecordLevel::Documents,
+            _ => RecordLevel::DocumentPatches,
+        }
+    }
+
+    /// Whether it takes those of `level`.
+    pub fn allows(&self, level: RecordLevel) -> bool {
+        self.record_level() >= level
     }
 
     /// Persists that it does.
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn allow_documents(&self) -> io::Result<()> {
-        if !self.allows_documents() {
-            self.update(|state| state.allows_documents = true)?;
-            self.allows_documents.store(true, Ordering::Relaxed);
+    pub fn allow(&self, level: RecordLevel) -> io::Result<()> {
+        if !self.allows(level) {
+            self.update(|state| state.record_level = level.max(state.record_level))?;
+            self.record_level.fetch_max(level as u8, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Persists that it takes none above `level`. Call it before the node serves.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn allow_at_most(&self, level: RecordLevel) -> io::Result<()> {
+        if self.record_level() > level {
+            self.update(|state| state.record_level = level)?;
+            self.record_level.store(level as u8, Ordering::Relaxed);
         }
         Ok(())
     }

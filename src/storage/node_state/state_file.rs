@@ -30,7 +30,7 @@
 //! only evidence that an older value has replaced a lost one.
 //!
 //! Format 4 is format 3 in a directory that may have JSON documents. 0.2.0 refuses it, and so never
-//! replays records that it would take for corrupt.
+//! replays records that it would take for corrupt. Format 5 is the same for document patches and 0.3.0.
 //!
 //! Format 2 has neither `complete` nor `marks`. Format 1, which predates the log, is the header
 //! line and the boot number in decimal.
@@ -48,10 +48,30 @@ use super::absent_peers::AbsentPeers;
 use super::cluster_identity::RotatedIdentity;
 use super::directory_record::DirectoryRecord;
 
+const HEAD_WITH_PATCHES: &str = "kvorum-life 5\n";
 const HEAD_WITH_DOCUMENTS: &str = "kvorum-life 4\n";
 pub(super) const HEAD: &str = "kvorum-life 3\n";
 pub(super) const HEAD_2: &str = "kvorum-life 2\n";
 pub(super) const HEAD_1: &str = "kvorum-life 1\n";
+
+/// The records that a directory may have beyond those of 0.2.0. Each level includes the one before.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum RecordLevel {
+    /// No others.
+    #[default]
+    Basic,
+    /// JSON documents, which 0.3.0 reads.
+    Documents,
+    /// Patches of documents, which 0.4.0 reads.
+    DocumentPatches,
+}
+
+/// The first line of the file at each level.
+const HEADS: [(RecordLevel, &str); 3] = [
+    (RecordLevel::Basic, HEAD),
+    (RecordLevel::Documents, HEAD_WITH_DOCUMENTS),
+    (RecordLevel::DocumentPatches, HEAD_WITH_PATCHES),
+];
 
 /// The content of the node state file: the node's latest incarnation and the state of its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -72,8 +92,8 @@ pub struct NodeStateFile {
     pub damaged: BTreeSet<VnodeId>,
     /// The peers recorded as absent.
     pub absent_peers: AbsentPeers,
-    /// Whether the cluster takes JSON documents. It is never unset.
-    pub allows_documents: bool,
+    /// The records that the cluster takes.
+    pub record_level: RecordLevel,
     /// The machine's boot id when recovery last completed; empty if unknown.
     pub machine_boot_id: String,
     /// The directory's layout; `None` in format 1.
@@ -125,7 +145,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         machine_boot_id,
         layout,
         rotated_identity,
-        allows_documents,
+        record_level,
         stamp,
         lineage,
         forked_at,
@@ -136,7 +156,7 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     } = state;
     let yes = |flag: &bool| if *flag { "yes" } else { "no" };
     let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
-    let head = if *allows_documents { HEAD_WITH_DOCUMENTS } else { HEAD };
+    let (_, head) = HEADS[*record_level as usize];
     let mut text =
         format!("{head}boot {}\nstart {start}\nclean {clean}\nwhole {complete}\n", boot.0);
     text += &format!("machine {machine_boot_id}\n");
@@ -199,7 +219,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             machine_boot_id,
             layout,
             rotated_identity,
-            allows_documents: false,
+            record_level: RecordLevel::Basic,
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
@@ -209,8 +229,9 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             directory: DirectoryRecord::default(),
         });
     }
-    let marked = text.strip_prefix(HEAD).or_else(|| text.strip_prefix(HEAD_WITH_DOCUMENTS));
-    let rest = marked.or_else(|| text.strip_prefix(HEAD_2))?;
+    let marked =
+        HEADS.into_iter().find_map(|(level, head)| Some((level, text.strip_prefix(head)?)));
+    let rest = marked.map(|(_, rest)| rest).or_else(|| text.strip_prefix(HEAD_2))?;
     let value = |name: &str| {
         let mut lines = rest.lines().filter_map(|line| line.split_once(' '));
         lines.find_map(|(field, value)| (field == name).then_some(value))
@@ -247,7 +268,7 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         complete: if marked.is_some() { flag("whole")? } else { true },
         damaged,
         absent_peers: AbsentPeers::parse(value)?,
-        allows_documents: text.starts_with(HEAD_WITH_DOCUMENTS),
+        record_level: marked.map(|(level, _)| level).unwrap_or_default(),
         machine_boot_id: value("machine")?.to_owned(),
         layout: Some(layout),
         rotated_identity,
@@ -291,7 +312,7 @@ mod tests {
     #[test]
     fn format_is_stable_and_round_trips() {
         let state = NodeStateFile {
-            allows_documents: false,
+            record_level: RecordLevel::Basic,
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,

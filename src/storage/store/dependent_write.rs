@@ -1,8 +1,9 @@
 //! Writes that are logged and replicated as [dependent records](kvorum_value::record): patches of
-//! long strings, and range removals.
+//! long strings and documents, and range removals.
 //!
-//! A patched string stays decoded and uncompressed, so that the next patch changes it in place.
-//! Once it has rested, it is compressed again.
+//! A patched value stays decoded and uncompressed, so that the next patch changes it in place.
+//! Once it has rested, it is compressed again. Patched documents have a quota, because an edit of a
+//! few bytes can make one many times larger. Beyond it, a document is compressed and logged whole.
 
 use std::sync::atomic::Ordering;
 
@@ -11,23 +12,25 @@ use bytes::BytesMut;
 use crate::log::frame::FrameKind;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::{Dot, UnixMs};
+use kvorum_value::document::only_document;
 use kvorum_value::entry::Entry;
 use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::range_removal::{REMOVED_BY_NAME_MAX, REMOVED_MIN};
 use kvorum_value::record::encode_full_state;
 use kvorum_value::register::PackedBuf;
 
+use super::block::Block;
 use super::vnode_write::VnodeWrite;
 use super::{Store, VnodeState};
 
-/// A patched string is compressed when it has not been written for this long.
-const REST_MS: u64 = 10_000;
+/// A patched value is compressed when it has not been written for this long.
+pub(super) const REST_MS: u64 = 10_000;
 
 /// Whether `change` may have a dependent record.
 #[inline]
 pub(super) fn may_be_dependent(change: &Mutation<'_>) -> bool {
     match change {
-        Mutation::Patch(_) => true,
+        Mutation::Patch(_) | Mutation::Splice(_) => true,
         Mutation::Edit(edits) => {
             edits.size() == 0
                 && !matches!(
@@ -63,6 +66,7 @@ impl Store {
     ) -> bool {
         match change {
             Mutation::Patch(edit) => entry.patch_string(key, edit, (dot, now), out),
+            Mutation::Splice(splices) => entry.patch_document(key, splices, (dot, now), out),
             Mutation::Edit(edits) if entry.has_large_collection() => {
                 let count_min = if self.has_unlinked_member() {
                     REMOVED_BY_NAME_MAX
@@ -75,20 +79,57 @@ impl Store {
         }
     }
 
-    /// Whether a vnode has patched strings that are not compressed yet.
-    pub fn has_patched_strings(&self, vnode: VnodeId) -> bool {
-        !self.state(vnode).patched_strings.is_empty()
+    /// Whether a vnode has patched values that are not compressed yet.
+    pub fn has_patched_values(&self, vnode: VnodeId) -> bool {
+        !self.state(vnode).patched_values.is_empty()
     }
 
-    /// Compresses a vnode's patched strings that have rested. Takes long, but holds no lock while
+    /// Counts the patched document in `entry` toward the quota. Returns `false`, having compressed
+    /// it, if it does not fit.
+    #[inline(never)] // Common requests skip it.
+    pub(super) fn admit_patched(
+        &self,
+        (id, vnode): (VnodeId, &mut VnodeState),
+        hash: u64,
+        entry: &mut Entry,
+    ) -> bool {
+        let Some((dot, text)) = only_document(entry).filter(|(_, text)| !text.lz4) else {
+            return true;
+        };
+        let (total, size) = (&self.open_documents.patched_size, text.len());
+        let counted = vnode.patched_values.get(&hash).copied().unwrap_or(0);
+        let added = size.saturating_sub(counted);
+        if total.load(Ordering::Relaxed) + added > self.document_quota()
+            && self.has_own_space_for(id, size)
+        {
+            let packed = PackedBuf::pack(text.bytes);
+            entry.repack_value(dot, packed);
+            vnode.patched_values.remove(&hash);
+            return false;
+        }
+        total.fetch_add(added, Ordering::Relaxed);
+        vnode.patched_values.insert(hash, counted + added);
+        true
+    }
+
+    /// Returns the quota of the documents that are compressed again, or gone.
+    pub fn recount_patched_documents(&self) {
+        let total = &self.open_documents.patched_size;
+        if total.load(Ordering::Relaxed) > 0 {
+            let size_in = |vnode| self.state(VnodeId(vnode)).patched_values.values().sum::<usize>();
+            total.store((0..self.vnode_count()).map(size_in).sum(), Ordering::Relaxed);
+        }
+    }
+
+    /// Compresses a vnode's patched values that have rested. Takes long, but holds no lock while
     /// it compresses.
-    pub fn compress_rested_strings(&self, vnode: VnodeId, now: UnixMs) {
-        let hashes: Vec<u64> = self.state(vnode).patched_strings.keys().copied().collect();
+    pub fn compress_rested_values(&self, vnode: VnodeId, now: UnixMs) {
+        let hashes: Vec<u64> = self.state(vnode).patched_values.keys().copied().collect();
         for hash in hashes {
             if self.log().is_some_and(|log| log.write_error().is_some()) {
                 return;
             }
-            let rested = self.write(vnode, now, |keys| keys.take_rested_string(hash));
+            let rested = self.write(vnode, now, |keys| keys.take_rested_value(hash));
             if let Some((key, dot, raw)) = rested {
                 let packed = PackedBuf::pack(raw.as_packed().bytes);
                 self.write(vnode, now, |keys| keys.store_compressed(hash, &key, dot, packed));
@@ -100,40 +141,47 @@ impl Store {
 impl VnodeState {
     /// Records that a dependent record has changed `entry`.
     pub(crate) fn record_dependent_change(&mut self, hash: u64, entry: &Entry) {
-        if !entry.has_large_collection() {
-            self.patched_strings.insert(hash, ());
+        if !entry.has_large_collection() || only_document(entry).is_some() {
+            self.patched_values.entry(hash).or_default();
         }
+    }
+
+    /// Whether the key of this hash is a document within the quota of patched ones.
+    pub(super) fn has_patched_document(&self, hash: u64) -> bool {
+        self.patched_values.get(&hash).is_some_and(|&size| size > 0)
     }
 }
 
 impl VnodeWrite<'_> {
-    /// The key, dot and value of the patched string with this hash, if it has rested. It then no
+    /// The key, dot and value of the patched value with this hash, if it has rested. It then no
     /// longer counts as patched.
-    fn take_rested_string(&mut self, hash: u64) -> Option<(Vec<u8>, Dot, PackedBuf)> {
+    fn take_rested_value(&mut self, hash: u64) -> Option<(Vec<u8>, Dot, PackedBuf)> {
         let seed = self.seed();
         let block = self.table.get_resident(hash, |block| block.has_hash(seed, hash));
-        let rested = block.and_then(|block| {
-            let (dot, value) = block.large_ref()?.uncompressed_string()?;
-            Some((block.key().to_vec(), dot, value))
-        });
-        if rested.as_ref().is_some_and(|(_, dot, _)| dot.hlc.ms().0 + REST_MS > self.now.0) {
+        let large = block.and_then(|block| Some((block.key(), block.large_ref()?)));
+        let written = large.and_then(|(_, entry)| entry.only_value_dot());
+        if written.is_some_and(|dot| dot.hlc.ms().0 + REST_MS > self.now.0) {
             return None;
         }
-        self.vnode.patched_strings.remove(&hash);
+        let rested = large.and_then(|(key, entry)| {
+            let (dot, value) = entry.uncompressed_value()?;
+            Some((key.to_vec(), dot, value))
+        });
+        self.vnode.patched_values.remove(&hash);
         rested
     }
 
     fn store_compressed(&mut self, hash: u64, key: &[u8], dot: Dot, packed: PackedBuf) {
-        let large = self.find(hash, key).and_then(|block| block.large_ref());
-        if large.is_none_or(Entry::has_large_collection)
+        let may_gain = |block: &&Block| packed.as_packed().lz4 || !block.has_no_deltas();
+        let large = self.find(hash, key).filter(may_gain).and_then(Block::large_ref);
+        if large.and_then(Entry::only_value_dot) != Some(dot)
             || !self.store.has_own_space_for(self.journal.vnode, packed.as_packed().bytes.len())
         {
             return;
         }
         let mut entry = self.take_entry(hash, key);
-        if !entry.repack_string(dot, packed) {
-            return self.put_back(hash, key, entry);
-        }
+        entry.repack_value(dot, packed);
+        self.vnode.cancel_capture(hash);
         let write = |out: &mut BytesMut| encode_full_state(out, key, &entry);
         let position = self.journal.append_copy(FrameKind::State, write);
         self.release(hash, key);

@@ -121,9 +121,14 @@ impl VnodeRead<'_> {
     }
 }
 
-/// How many bytes of a long string `change` logs again, unless it has a dependent record.
+/// How many bytes of a long value `change` logs again, unless it has a dependent record.
 pub(super) fn relogged_size(entry: &Entry, change: &Mutation<'_>) -> usize {
     let keeps_value =
         matches!(change, Mutation::Expire(_) | Mutation::Patch(_) | Mutation::WithContext(_));
-    if keeps_value && entry.is_large() && !entry.has_large_collection() { entry.size() } else { 0 }
+    let is_long_string = || entry.is_large() && !entry.has_large_collection();
+    if matches!(change, Mutation::Splice(_)) || keeps_value && is_long_string() {
+        entry.size()
+    } else {
+        0
+    }
 }

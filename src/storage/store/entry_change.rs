@@ -18,10 +18,13 @@ use kvorum_anti_entropy::merkle::bucket_of;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::unlikely;
 use kvorum_runtime::thread::with_scratch;
+use kvorum_value::document::is_long_and_uncompressed;
 use kvorum_value::editor::Editor;
 use kvorum_value::entry::Entry;
 use kvorum_value::packed_entry::PackedEntry;
-use kvorum_value::record::{encode_entry, encode_plain, encoded_size, is_dependent};
+use kvorum_value::record::{
+    decode_document_patch, encode_entry, encode_plain, encoded_size, is_dependent,
+};
 use kvorum_value::string_patch::PATCHED_SIZE_MIN;
 
 use super::accounting::{BlockStats, decoded};
@@ -230,11 +233,12 @@ impl VnodeWrite<'_> {
         &mut self,
         hash: u64,
         key: &[u8],
-        entry: Entry,
+        mut entry: Entry,
         base: Option<LogPosition>,
         record: LoggableRecord<'_>,
     ) {
         let changed = ChangedKey { hash, key, journal: self.journal, base };
+        let record = changed.within_quota(self.vnode, &mut entry, record);
         match (StoredForm::of(&entry, &record, self.vnode.is_only_replica), entry.as_plain()) {
             (StoredForm::Absent, _) => self.delete_without_tombstone(hash, key, || entry),
             (StoredForm::Plain, Some(plain)) => {
@@ -274,12 +278,31 @@ impl ChangedKey<'_> {
         if unlikely!(!entry.has_cached_digest()) {
             entry.cache_digest(seed, self.hash);
         }
-        let record = record?;
+        let record = self.within_quota(vnode, entry, record?);
         vnode.hlc = vnode.hlc.max(entry.hlc_max());
         if StoredForm::of(entry, &record, vnode.is_only_replica) != StoredForm::Large {
             return Some(Err(record));
         }
         Some(Ok(self.log(vnode, entry, None, record)))
+    }
+
+    /// `record`, unless it has patched a document that must be compressed and logged whole.
+    #[inline]
+    fn within_quota<'r>(
+        &self,
+        vnode: &mut VnodeState,
+        entry: &mut Entry,
+        record: LoggableRecord<'r>,
+    ) -> LoggableRecord<'r> {
+        let is_patch = matches!(record, LoggableRecord::Delta(bytes) if is_dependent(bytes));
+        let VnodeLog { store, vnode: id, .. } = self.journal;
+        if unlikely!(is_patch)
+            && entry.has_large_collection()
+            && !store.admit_patched((id, vnode), self.hash, entry)
+        {
+            return LoggableRecord::Insufficient;
+        }
+        record
     }
 
     /// Logs the change to `entry`, whose full record is `state` unless it is large. Returns the
@@ -301,6 +324,13 @@ impl ChangedKey<'_> {
             });
             if is_dependent(record) {
                 vnode.record_dependent_change(hash, entry);
+                if let Some(patch) = decode_document_patch(record) {
+                    let VnodeLog { store, vnode: id, .. } = journal;
+                    store.open_documents.on_patched(key, &patch, entry);
+                    if patch.needs_state(entry) && store.has_own_space_for(id, entry.size()) {
+                        return self.log_large_state(entry, LoggableRecord::Insufficient);
+                    }
+                }
             }
             let is_shorter = match state {
                 Some(state) => record.len() < state.len(),
@@ -315,6 +345,10 @@ impl ChangedKey<'_> {
             }
         } else {
             vnode.cancel_capture(hash);
+            // A repair may bring a document that is patched at its source.
+            if state.is_none() && is_long_and_uncompressed(entry) {
+                vnode.record_dependent_change(hash, entry);
+            }
         }
         match (record, state) {
             (LoggableRecord::State(state), _) | (_, Some(state)) => {

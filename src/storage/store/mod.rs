@@ -19,7 +19,8 @@
 //! off_lock_write      building large collections without the lock
 //! concurrent_rewrite  logging their full state while others change them
 //! state_parts         the same in parts, for very large ones
-//! dependent_write     patches of long strings, and range removals
+//! dependent_write     patches of long strings and documents, and range removals
+//! open_documents      the indexes of the long documents that commands search
 //! txn                 atomic changes to several keys and vnodes
 //! change_observer     the one place that sees each change of a key
 //! point_in_time       reading all keys as they were at one instant
@@ -75,6 +76,7 @@ pub mod merge;
 pub(crate) mod merkle_scan;
 pub mod no_touch;
 pub mod off_lock_write;
+mod open_documents;
 pub mod overflow;
 pub(crate) mod packed_change;
 pub mod page_file;
@@ -131,6 +133,7 @@ use eviction::EvictionState;
 use footprint::Footprint;
 use key_counts::KeyCounts;
 use lazy_free::LazyFreeQueue;
+use open_documents::OpenDocuments;
 use overflow::OverflowTotals;
 use page_file::PageFile;
 use spill::SpillState;
@@ -175,6 +178,8 @@ pub struct Store {
     future_dots_ms: AtomicU64,
     /// How many flush markers have been stored or changed.
     flush_count: AtomicU64,
+    /// Added to the tickets of [`watched_absence`].
+    ticket_offset: AtomicU64,
     has_all_members: AtomicBool,
     /// Whether this node is the only one in the cluster: see [`single_node`].
     is_single_node: AtomicBool,
@@ -189,6 +194,7 @@ pub struct Store {
     pub damage: Arc<damage::DamageLog>,
     pub(super) pages: Option<Arc<PageFile>>,
     compressed_pages: Arc<CompressedPages>,
+    open_documents: OpenDocuments,
     parts: PartStates,
     has_unlinked_member: AtomicBool,
     /// The author of this node's writes.
@@ -323,6 +329,8 @@ impl Store {
             overflow: OverflowTotals::default(),
             eviction: EvictionState::default(),
             unreported_reads: UnreportedReads::default(),
+            open_documents: OpenDocuments::default(),
+            ticket_offset: AtomicU64::new(0),
             damage,
             blocks: CacheAligned::default(),
             table_bytes: AtomicUsize::new(0),
@@ -376,6 +384,7 @@ impl Store {
         let cached = |pages: &Arc<PageFile>| pages.cached_bytes().load(Ordering::Relaxed);
         self.blocks.bytes.load(Ordering::Relaxed)
             + self.compressed_pages.memory()
+            + self.open_documents.memory()
             + self.pages.as_ref().map_or(0, cached)
     }
 

@@ -15,6 +15,7 @@
 use std::cell::{OnceCell, RefCell};
 use std::io;
 use std::iter::once;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
@@ -28,18 +29,21 @@ use crate::log::prewrite::{self, PrewrittenFrame};
 use kvorum_base::id::VnodeId;
 use kvorum_base::id::{Actor, NodeId};
 use kvorum_base::threshold::Threshold;
-use kvorum_base::time::UnixMs;
+use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::unlikely;
 use kvorum_causality::context::VersionVector;
 use kvorum_ring::database::{Database, vnode_of_key};
 use kvorum_ring::slot::slot_of;
 use kvorum_runtime::lock::MutexGuard;
+use kvorum_value::compressed::PackedBytes;
 use kvorum_value::context_token::TokenSigner;
+use kvorum_value::document::OpenDocument;
 use kvorum_value::entry::Entry;
 use kvorum_value::record::{decode_key, is_fragment};
 use kvorum_value::view::{AccessInfo, ColdMisses, KeyReader, KeyView};
 
 use super::change_listener::{ChangeListener, ChangedKeys};
+use super::disk_space::UNCHECKED_SIZE_MAX;
 use super::table::{TableMut, TableWriteGuard};
 use super::undo_log::UndoLog;
 use super::vnode_read::VnodeRead;
@@ -202,6 +206,8 @@ pub struct TxnGuard<'a> {
     sees_all: bool,
     /// Whether its vnodes have undo logs.
     can_undo: bool,
+    /// The bytes of the disk that are set aside for its frames.
+    claimed_space: u64,
     /// The vnodes that were requested but are not locked.
     unlocked_reads: RefCell<Vec<VnodeId>>,
 }
@@ -282,6 +288,7 @@ impl<'a> TxnGuard<'a> {
             locked,
             sees_all: false,
             can_undo: false,
+            claimed_space: 0,
             unlocked_reads: RefCell::default(),
         }
     }
@@ -386,6 +393,7 @@ impl<'a> TxnGuard<'a> {
     #[cold]
     pub fn undo(&mut self) {
         assert!(std::mem::take(&mut self.can_undo), "the old blocks were not kept");
+        self.release_space();
         for nth in 0..self.locked.len() {
             let log = self.locked[nth].replace_undo_log(self.store, None).expect("each has one");
             log.undo(&mut self.write_vnode(self.locked[nth].vnode).expect("it is locked"));
@@ -395,12 +403,18 @@ impl<'a> TxnGuard<'a> {
 
     #[cold]
     fn discard_undo_logs(&mut self) {
+        self.release_space();
         for locked in &mut self.locked {
             locked
                 .replace_undo_log(self.store, None)
                 .into_iter()
                 .for_each(|it| it.discard(self.store));
         }
+    }
+
+    fn release_space(&mut self) {
+        let claimed = std::mem::take(&mut self.claimed_space);
+        self.store.log().into_iter().for_each(|log| log.release_space(claimed));
     }
 
     /// [`VnodeWrite::take_changes`] of all its vnodes.
@@ -410,10 +424,22 @@ impl<'a> TxnGuard<'a> {
         }
     }
 
-    /// Whether the disk can take the staged frames. A prewritten one is there already.
-    pub fn has_space_for_frames(&self) -> bool {
-        let size = self.staged.as_ref().map_or(0, |staged| staged.frames.borrow().len());
-        self.vnodes().next().is_none_or(|vnode| self.store.has_space_for(vnode, size))
+    /// Whether the disks can take the staged frames, after those of the transactions in other lanes
+    /// that have asked before. A prewritten frame is on this node's already. Call at most once, and
+    /// only if it can be undone.
+    pub fn claim_space_for_frames(&mut self) -> bool {
+        let (Some(log), Some(vnode), Some(staged)) =
+            (self.store.log(), self.vnodes().next(), &self.staged)
+        else {
+            return true;
+        };
+        if staged.size() <= UNCHECKED_SIZE_MAX {
+            return true;
+        }
+        self.claimed_space = staged.frames.borrow().len() as u64;
+        let others = log.claim_space(self.claimed_space);
+        log.has_replica_space_for(staged.size() as u64 + others)
+            && self.store.has_own_space_for(vnode, (self.claimed_space + others) as usize)
     }
 
     /// Allows reading keys of any vnode. The caller then locks the [missing
@@ -773,6 +799,10 @@ impl KeyReader for TxnGuard<'_> {
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         self.read(key)?.history(key)
+    }
+
+    fn open_document(&self, key: &[u8], dot: Dot, stored: PackedBytes<'_>) -> Arc<OpenDocument> {
+        self.read(key).expect("a key that was seen is locked").open_document(key, dot, stored)
     }
 
     fn version_vector(&self, key: &[u8]) -> VersionVector {

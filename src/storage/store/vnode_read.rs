@@ -5,6 +5,7 @@
 //! missing and the result must be discarded.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
@@ -15,13 +16,15 @@ use crate::log::frame::STATE_SIZE_MAX;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::{Actor, NodeId};
 use kvorum_base::limits::{CHECK_RECORD_SIZE_MAX, RECORD_SIZE_MAX};
-use kvorum_base::time::{Hlc, UnixMs};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::unlikely;
 use kvorum_base::wire::Cursor;
 use kvorum_causality::context::CausalContext;
 use kvorum_causality::context::VersionVector;
 use kvorum_causality::summary::{EntrySummary, ObservedEntry};
+use kvorum_value::compressed::PackedBytes;
 use kvorum_value::context_token::TokenSigner;
+use kvorum_value::document::OpenDocument;
 use kvorum_value::encoded_view::view_encoded;
 use kvorum_value::entry::Entry;
 use kvorum_value::packed_entry::PackedEntry;
@@ -81,6 +84,10 @@ impl KeyReader for VnodeRead<'_> {
             self.record_access(block, hash);
         }
         self.entry(key)
+    }
+
+    fn open_document(&self, key: &[u8], dot: Dot, stored: PackedBytes<'_>) -> Arc<OpenDocument> {
+        self.store.open_document((key, self.now), dot, stored)
     }
 
     fn version_vector(&self, key: &[u8]) -> VersionVector {

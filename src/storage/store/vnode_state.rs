@@ -55,8 +55,9 @@ pub(crate) struct VnodeState {
     /// Changes to a key whose State frame is being built off-lock.
     pub(super) concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
     pub(super) observer: ChangeObserver,
-    /// The hashes of the keys whose strings were patched, and are not compressed yet.
-    pub(super) patched_strings: PrehashedMap<()>,
+    /// The hashes of the keys whose values were patched, and are not compressed yet. With each,
+    /// the bytes that it has of the quota of documents.
+    pub(super) patched_values: PrehashedMap<usize>,
     pub(super) long_values: LongValues,
     /// Position of the last clear of all keys. All earlier frames are dead.
     pub(crate) cleared_at: LogPosition,

@@ -15,6 +15,7 @@
 //! are copied to the log.
 
 use std::cell::Cell;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
@@ -36,6 +37,7 @@ use kvorum_ring::database::{Database, flush_marker_scope};
 use kvorum_value::apply::{ApplyError, Delta};
 use kvorum_value::compressed::{PackedBytes, pack};
 use kvorum_value::context_token::TokenSigner;
+use kvorum_value::document::OpenDocument;
 use kvorum_value::editor::Editor;
 use kvorum_value::entry::Entry;
 use kvorum_value::gc::RecordCoverage;
@@ -192,6 +194,10 @@ impl KeyReader for VnodeWrite<'_> {
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         self.read().history(key)
+    }
+
+    fn open_document(&self, key: &[u8], dot: Dot, stored: PackedBytes<'_>) -> Arc<OpenDocument> {
+        self.store.open_document((key, self.now), dot, stored)
     }
 
     fn version_vector(&self, key: &[u8]) -> VersionVector {
@@ -888,7 +894,7 @@ fn needs_value(plain: &PlainString<'_>, change: &Mutation<'_>, now: UnixMs) -> b
         Mutation::Patch(_) | Mutation::Increment(_) | Mutation::Expire(_) => plain.is_visible(now),
         Mutation::WithContext(seen) => !seen.context.contains(plain.dot),
         // A command that edits a collection found none here, so the string is discarded.
-        Mutation::Edit(_) | Mutation::Create(_) | Mutation::Copy(_) => false,
+        Mutation::Edit(_) | Mutation::Splice(_) | Mutation::Create(_) | Mutation::Copy(_) => false,
     }
 }
 

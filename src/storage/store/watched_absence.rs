@@ -1,12 +1,16 @@
 //! WATCH of missing keys. A key that is created and deleted again may leave no trace in the store,
 //! so its absence gets a random *ticket*, which is dropped when the key gets a value.
 //!
-//! Invariant: while a key has the same ticket, it has had no value in this store. Tickets are in
-//! memory only. Losing one, or asking another replica, can only abort a transaction.
+//! Invariant: while a key has the same ticket, it has had no value in this store, and the store has
+//! missed no write. Tickets are in memory only. Losing one, or asking another replica, can only abort a
+//! transaction.
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use kvorum_base::hash::PrehashedMap;
 use kvorum_base::time::UnixMs;
 
+use super::Store;
 use super::vnode_write::VnodeWrite;
 
 /// Clients do not report the end of a WATCH. So a vnode with this many tickets drops the old ones.
@@ -57,16 +61,29 @@ impl AbsenceTickets {
     }
 }
 
+impl Store {
+    /// Changes all tickets, since a key may have been created and deleted in writes that were missed.
+    pub fn revoke_absence_tickets(&self) {
+        self.ticket_offset.fetch_add(1, Relaxed);
+    }
+
+    fn current_ticket(&self, stored: u64) -> u64 {
+        stored.wrapping_add(self.ticket_offset.load(Relaxed))
+    }
+}
+
 impl VnodeWrite<'_> {
     /// The ticket for the absence of `key`; `random` becomes it if there is none.
     pub fn watch_absence(&mut self, key: &[u8], random: u64) -> u64 {
         let hash = self.seed().hash_key(key);
-        self.vnode.observer.update(|all| all.absences.issue(hash, random, self.now))
+        let stored = self.vnode.observer.update(|all| all.absences.issue(hash, random, self.now));
+        self.store.current_ticket(stored)
     }
 
     /// The ticket of `key`, if it has been missing since it was watched.
     pub fn absence_ticket(&self, key: &[u8]) -> Option<u64> {
-        self.vnode.observer.get()?.absences.ticket(self.seed().hash_key(key))
+        let stored = self.vnode.observer.get()?.absences.ticket(self.seed().hash_key(key))?;
+        Some(self.store.current_ticket(stored))
     }
 }
 

@@ -226,6 +226,17 @@ pub(crate) fn unzigzag(by: u64, from: u64) -> u64 {
     from.wrapping_add(by >> 1 ^ (by & 1).wrapping_neg())
 }
 
+/// What precedes an uncompressed value of `len` bytes, whose dot is of the leaf's origin and the
+/// first author. The name is short.
+pub(super) fn raw_head(name: &[u8], len: usize) -> StackBuffer {
+    let mut head = StackBuffer::new();
+    head.put_u8(RAW);
+    head.put_bytes(name);
+    head.put_varint(0);
+    head.put_varint(len as u64);
+    head
+}
+
 /// Reads a varint. Bytes are validated on arrival, so a bad one here means memory corruption.
 #[inline]
 pub(crate) fn varint(bytes: &[u8], at: &mut usize) -> u64 {

@@ -35,6 +35,7 @@ mod external_sort;
 mod layout;
 pub(super) mod leaf;
 mod name_scan;
+mod only_value;
 mod owner_index;
 mod paging;
 pub(super) mod range_removal;

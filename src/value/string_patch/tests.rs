@@ -88,13 +88,14 @@ fn patch_merges_like_the_whole_string() {
 fn compressed_string_is_patched_and_packed_again() {
     let text = "a".repeat(4_000);
     let mut author = entry(&[(set(&text), dot(5, 1))]);
-    assert!(author.uncompressed_string().is_none() && !author.is_large());
+    assert!(author.uncompressed_value().is_none() && !author.is_large());
     let edit = StringEdit::at(4_000, 4_000, b"b"[..].into());
     assert!(author.patch_string(b"k", &edit, (dot(6, 1), NOW), &mut Vec::new()));
-    let (written, raw) = author.uncompressed_string().expect("it stays uncompressed");
+    let (written, raw) = author.uncompressed_value().expect("it stays uncompressed");
     let packed = PackedBuf::pack(raw.as_packed().bytes);
-    assert!(author.is_large() && !author.repack_string(dot(5, 1), packed.clone()));
-    assert!(author.repack_string(written, packed) && !author.is_large());
+    assert!(author.is_large() && author.only_value_dot() == Some(written));
+    author.repack_value(written, packed);
+    assert!(!author.is_large());
     assert_eq!(author.view(NOW).unwrap().string().unwrap(), (text + "b").as_bytes());
 }
 

@@ -664,9 +664,10 @@ fn reencode(bytes: &[u8]) -> Result<Vec<u8>, WireError> {
         Record::Delta(fragment) => encode_delta(&mut out, key, fragment),
         Record::RangeDelta(part) => crate::record::encode_range_delta(&mut out, key, part),
         // Their own tests cover them.
-        Record::Compact(_) | Record::Patch(_) | Record::RangeRemoval(_) => {
-            out.extend_from_slice(bytes)
-        }
+        Record::Compact(_)
+        | Record::Patch(_)
+        | Record::RangeRemoval(_)
+        | Record::DocumentPatch(_) => out.extend_from_slice(bytes),
     }
     // Whatever decodes can be verified, merged and viewed.
     let is_valid = record.verify();

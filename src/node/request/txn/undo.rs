@@ -27,7 +27,7 @@ pub(super) struct UndoPoint {
 }
 
 /// Any request may pass `maxdisk`, but not by more than the limit itself.
-fn exceeds_maxdisk(size: usize, maxdisk: u64) -> bool {
+pub(super) fn exceeds_maxdisk(size: usize, maxdisk: u64) -> bool {
     maxdisk > 0 && disk_claim(size as u64, 0) > maxdisk
 }
 
@@ -57,7 +57,7 @@ impl TxnExecutor<'_, '_> {
     pub(super) fn undo_unless_it_fits(&mut self, point: UndoPoint, mark: usize, out: &mut Reply) {
         let why = if exceeds_maxdisk(self.txn.size(), point.maxdisk) {
             WriteError::DiskLimit.to_string()
-        } else if !self.txn.has_space_for_frames() {
+        } else if !self.txn.claim_space_for_frames() {
             ApplyError::NoSpace.to_string()
         } else if point.is_cut_short {
             TOO_LARGE_ERROR.to_owned()

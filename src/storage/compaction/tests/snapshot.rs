@@ -41,7 +41,7 @@ fn node_state_file() -> NodeStateFile {
         forked_at: Default::default(),
         stamp: None,
         lineage: Default::default(),
-        allows_documents: true,
+        record_level: crate::node_state::state_file::RecordLevel::DocumentPatches,
         boot: Boot(7),
         starts: StartHistory::with_nonces(1, [10, 20, 30]),
         clean: true,

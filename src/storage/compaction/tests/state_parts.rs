@@ -205,10 +205,10 @@ fn patches_are_logged_small_merged_in_order_and_compressed_at_rest() {
     for (mut rig, disk) in [author, replica].into_iter().zip(&disks) {
         rig = restart(rig, disk, 0);
         compact(&mut rig);
-        rig.store.compress_rested_strings(vnode_of(KEY), NOW);
+        rig.store.compress_rested_values(vnode_of(KEY), NOW);
         assert!(rig.store.memory() > 50_000);
-        rig.store.compress_rested_strings(vnode_of(KEY), UnixMs(NOW.0 + 60_000));
-        assert!(rig.store.memory() < 1_000 && !rig.store.has_patched_strings(vnode_of(KEY)));
+        rig.store.compress_rested_values(vnode_of(KEY), UnixMs(NOW.0 + 60_000));
+        assert!(rig.store.memory() < 1_000 && !rig.store.has_patched_values(vnode_of(KEY)));
         assert_eq!(text(&restart(rig, disk, 0)), expected);
     }
 }
