@@ -20,6 +20,8 @@ pub(super) type HashTemplates = BTreeMap<u64, Vec<Vec<u8>>>;
 pub enum ValueOutcome {
     /// All its parts were; an empty collection has none.
     Read,
+    /// It is a document and was handed over, but one of its numbers has changed in value.
+    Rounded,
     /// It was skipped, because Kvorum cannot hold it. The text says what it is.
     Unsupported(String),
 }
@@ -238,10 +240,15 @@ fn read_template_hash<R: BufRead>(
     if values.is_empty() { Ok(()) } else { Err(damaged()) }
 }
 
-/// Skips a module's id and data, and describes them.
-pub(super) fn skip_module_data<R: BufRead>(input: &mut RdbInput<R>) -> io::Result<String> {
+/// Skips a module's auxiliary data, and describes it unless it holds nothing.
+///
+/// A module that has nothing to save writes no field, or counts of zero: RediSearch those of its
+/// indexes and dictionaries, RedisGears that of its libraries.
+pub(super) fn skip_module_data<R: BufRead>(input: &mut RdbInput<R>) -> io::Result<Option<String>> {
     let id = input.length()?;
-    skip_module_fields(input).map(|()| module_type(id))
+    // The server's own field, which says whether the data precedes the keys or follows them.
+    input.skip_lengths(2)?;
+    Ok(read_module_fields(input)?.then(|| module_type(id)))
 }
 
 fn module_type(id: u64) -> String {
@@ -251,17 +258,23 @@ fn module_type(id: u64) -> String {
     format!("module type {}", (0..9).map(letter).collect::<String>())
 }
 
-/// Skips what a module has saved: each number or string is preceded by its kind.
+/// Skips what a module has saved.
 pub(super) fn skip_module_fields<R: BufRead>(input: &mut RdbInput<R>) -> io::Result<()> {
+    read_module_fields(input).map(drop)
+}
+
+/// Reads numbers and strings, each preceded by its kind. Returns whether any is not the integer 0.
+fn read_module_fields<R: BufRead>(input: &mut RdbInput<R>) -> io::Result<bool> {
+    let mut has_content = false;
     loop {
-        match input.length()? {
-            0 => return Ok(()),
-            1 | 2 => _ = input.length()?,
-            3 => _ = input.array::<4>()?,
-            4 => _ = input.array::<8>()?,
-            5 => _ = input.string()?,
+        has_content |= match input.length()? {
+            0 => return Ok(has_content),
+            1 | 2 => input.length()? != 0,
+            3 => input.array::<4>().map(|_| true)?,
+            4 => input.array::<8>().map(|_| true)?,
+            5 => input.string().map(|_| true)?,
             _ => return Err(input.malformed("a module's data is damaged")),
-        }
+        };
     }
 }
 

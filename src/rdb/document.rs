@@ -9,6 +9,7 @@ use std::io::{self, BufRead};
 use kvorum_json::cbor::parse_cbor;
 use kvorum_json::compact::compact_text;
 use kvorum_json::print::document_text;
+use kvorum_json::rounding::has_rounded_number;
 
 use super::decode::{PartSink, ValueOutcome, skip_module_fields};
 use super::encode::{put_length, put_string};
@@ -48,6 +49,9 @@ pub(super) fn read<R: BufRead>(
         _ => parse_cbor(&bytes).and_then(|root| document_text(&root, 0)),
     };
     match text {
+        Ok(text) if encoding == TEXT && text != bytes && has_rounded_number(&bytes) => {
+            sink(ValuePart::Document(text)).map(|()| ValueOutcome::Rounded)
+        }
         Ok(text) => sink(ValuePart::Document(text)).map(|()| ValueOutcome::Read),
         Err(why) => Ok(ValueOutcome::Unsupported(format!("JSON document: {why}"))),
     }

@@ -45,7 +45,7 @@ pub enum RdbRecord {
     Library(Vec<u8>),
     /// An auxiliary field and its value.
     Aux(Vec<u8>, Vec<u8>),
-    /// Module data that is not a key's value, described. It was skipped.
+    /// Module data that is not a key's value, described. It was skipped, and is not empty.
     ModuleData(String),
 }
 
@@ -104,7 +104,9 @@ impl<R: BufRead> RdbReader<R> {
                 opcode::AUX => return Ok(Some(RdbRecord::Aux(input.string()?, input.string()?))),
                 opcode::FUNCTION => return Ok(Some(RdbRecord::Library(input.string()?))),
                 opcode::MODULE_AUX => {
-                    return Ok(Some(RdbRecord::ModuleData(skip_module_data(input)?)));
+                    if let Some(what) = skip_module_data(input)? {
+                        return Ok(Some(RdbRecord::ModuleData(what)));
+                    }
                 }
                 opcode::KEY_METADATA_OR_SLOT_IMPORT if self.dialect == Dialect::Valkey => {
                     input.string()?;

@@ -72,9 +72,18 @@ pub fn decode(body: &[u8], size_max: usize) -> io::Result<RdbValue<'static>> {
         if size > size_max { Err(io::Error::other("the value is too large")) } else { Ok(()) }
     })?;
     match outcome {
-        ValueOutcome::Read => value.ok_or_else(|| io::Error::other("the collection is empty")),
+        ValueOutcome::Read | ValueOutcome::Rounded => {
+            value.ok_or_else(|| io::Error::other("the collection is empty"))
+        }
         ValueOutcome::Unsupported(what) => Err(io::Error::new(ErrorKind::Unsupported, what)),
     }
+}
+
+/// Whether a DUMP payload is a document that is [rounded](ValueOutcome::Rounded) when it is read.
+pub fn is_rounded(payload: &[u8]) -> bool {
+    let outcome = |body| read_parts(body, &mut |_| Ok(())).ok();
+    payload.first() == Some(&type_byte::MODULE)
+        && checked_body(payload).and_then(outcome) == Some(ValueOutcome::Rounded)
 }
 
 /// The FUNCTION DUMP payload of libraries with these source texts.

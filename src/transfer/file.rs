@@ -15,6 +15,8 @@ use super::about;
 use super::backup::blocks::MAGIC as BACKUP_MAGIC;
 use super::command_stream::CommandReader;
 use super::deadline::HeldDeadlines;
+use super::dirty_keys::DirtyKeys;
+use super::document_write::JsonModule;
 use super::loader::KeyLoader;
 use super::progress_marker::remove_markers;
 use super::replay::{Replayer, StreamPosition, is_barrier};
@@ -69,7 +71,8 @@ pub fn import_path(
     destination: Destination<'_>,
     report: &mut TransferReport,
 ) -> io::Result<()> {
-    let mut import = FileImport { destination, report, replay: None, offset: 0 };
+    let (replay, dirty, json_module) = Default::default();
+    let mut import = FileImport { destination, report, replay, dirty, json_module, offset: 0 };
     if path == Path::new("-") {
         import.report.begin_step(None);
         import.read(io::stdin().lock(), true).map_err(|why| about("standard input", why))?;
@@ -98,6 +101,9 @@ struct FileImport<'a> {
     report: &'a mut TransferReport,
     /// Set once the input is known to have commands.
     replay: Option<(Replayer<'a>, HeldDeadlines)>,
+    /// The keys that depend on JSON edits. No source can be asked, so those are replayed.
+    dirty: DirtyKeys,
+    json_module: Option<JsonModule>,
     /// The bytes in the earlier files, so that offsets keep rising.
     offset: u64,
 }
@@ -157,7 +163,8 @@ impl FileImport<'_> {
             if let Some((_, held)) = &mut self.replay {
                 loader = loader.holding(held);
             }
-            start = loader.load_rdb(&mut reader)?.size;
+            let info = loader.load_rdb(&mut reader)?;
+            (start, self.json_module) = (info.size, info.json_module);
             if self.destination.cluster().is_some() {
                 loader.finish()?;
             }
@@ -177,13 +184,16 @@ impl FileImport<'_> {
         let Some((replayer, held)) = &mut self.replay else { return Ok(()) };
         let (mut commands, base) = (CommandReader::new(reader, start), self.offset);
         replayer.reset_database();
+        replayer.json_module = self.json_module.unwrap_or_default();
         while let Some(mut command) = commands.next_command()? {
             command.offsets = base + command.offsets.start..base + command.offsets.end;
             self.offset = command.offsets.end;
             if is_barrier(&command) || replayer.is_full() {
                 replayer.flush(self.report)?;
+                self.dirty.on_applied();
                 self.report.show_progress();
             }
+            self.dirty.track(replayer.position().database, &command);
             match is_barrier(&command) {
                 true => _ = replayer.run_barrier(command, self.report)?,
                 false => replayer.push(command, held, self.report)?,
@@ -204,8 +214,34 @@ impl FileImport<'_> {
         Ok(())
     }
 
-    fn finish(self) -> io::Result<()> {
+    /// Warns of the JSON commands that may have meant something else to the server.
+    fn warn_of_documents(&mut self) {
+        if !self.dirty.is_empty() {
+            self.report.remark(format!(
+                "warning: these keys depend on JSON edits, which Kvorum runs as Redis 8.8 does; \
+                 valkey-json and older releases may have made other documents. Compare with \
+                 --verify, or import an RDB file instead:{}",
+                self.dirty.to_list()
+            ));
+        }
+        if self.replay.as_ref().is_some_and(|(replayer, _)| replayer.has_assumed_module) {
+            self.report.remark(match self.json_module {
+                Some(JsonModule::RedisJson) => return,
+                Some(JsonModule::ValkeyJson) => {
+                    "the file is Valkey's, so a write of a JSON root removes the key's deadline, \
+                     as in valkey-json"
+                }
+                None => {
+                    "warning: the file does not name its server, so a write of a JSON root keeps \
+                     the key's deadline, as in Redis; valkey-json removes it"
+                }
+            });
+        }
+    }
+
+    fn finish(mut self) -> io::Result<()> {
         self.report.check_supported()?;
+        self.warn_of_documents();
         let (Some((replayer, held)), Some(target)) = (self.replay, self.destination.cluster())
         else {
             return Ok(());

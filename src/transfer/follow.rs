@@ -5,14 +5,17 @@
 //!  primary ──PSYNC──▶ receiver ──▶ spool ──▶
 //! ```
 //!
+//! JSON edits are not replayed. Their keys are [copied](super::dirty_key_copier) from the source.
+//!
 //! If the source cannot continue its stream, or the cluster may have lost or repeated a write, the
 //! cluster is flushed and everything is copied again.
 //!
 //! Invariants: a cluster is flushed only if it is empty or carries this move's owner mark. The
-//! cut-over needs every primary's confirmation of its last write and of its slots.
+//! cut-over needs every primary's confirmation of its last write and of its slots, and no dirty key.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
+use std::iter::zip;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
@@ -28,6 +31,9 @@ use super::about;
 use super::command_stream::CommandReader;
 use super::connection::successful;
 use super::deadline::HeldDeadlines;
+use super::dirty_key_copier::DirtyKeyCopier;
+use super::dirty_keys::DirtyKeys;
+use super::document_write::JsonModule;
 use super::loader::KeyLoader;
 use super::progress_marker::remove_markers;
 use super::receiver::{PSYNC_FORBIDDEN, ReceiverEvent, ReceiverStatus, StreamReceiver};
@@ -38,7 +44,7 @@ use super::source::{LiveSource, Shard};
 use super::source_check::{
     SLOTS_MOVED, SlotOwners, final_stream_end, primary_stream_end, read_completely, slots_moved,
 };
-use super::source_info::SourceInfo;
+use super::source_info::{SourceInfo, read_json_module};
 use super::spool::{FollowCheckpoint, FollowPhase, SegmentReader, ShardCheckpoint, SpoolDir};
 use super::target::{DIVERGED, OUTAGE_MAX, RetryTimer, TargetCluster, diverged};
 use super::verify::Comparison;
@@ -82,12 +88,15 @@ struct Follower<'a> {
     checkpoint: FollowCheckpoint,
     /// Whether an earlier process began this copy.
     is_resumed: bool,
+    /// Whether that process has rounded a number.
+    has_rounded_before: bool,
 }
 
 /// One shard's stream on its way from the spool to the cluster.
 struct ShardReplay<'a> {
     commands: CommandReader<SegmentReader<'a>>,
     replayer: Replayer<'a>,
+    copier: DirtyKeyCopier<'a>,
 }
 
 /// Copies `source` and follows it until the cut-over. A move that the directory `spool` records is
@@ -100,6 +109,7 @@ pub fn follow(
     report: &mut TransferReport,
 ) -> io::Result<()> {
     target.outage_max = Duration::MAX;
+    report.announces_rounding = true;
     let spool = SpoolDir::open(spool)?;
     let stored = spool.read_checkpoint()?;
     let is_resumed = stored.is_some();
@@ -115,7 +125,18 @@ pub fn follow(
         },
     };
     spool.write_checkpoint(&checkpoint)?;
-    Follower { source, target, spool: &spool, cut_over, report, checkpoint, is_resumed }.run()?;
+    let has_rounded_before = checkpoint.has_rounded;
+    Follower {
+        source,
+        target,
+        spool: &spool,
+        cut_over,
+        report,
+        checkpoint,
+        is_resumed,
+        has_rounded_before,
+    }
+    .run()?;
     spool.remove()
 }
 
@@ -127,6 +148,7 @@ fn begin_move(source: &LiveSource, target: &TargetCluster) -> io::Result<FollowC
              that is to be resumed",
         ));
     }
+    let json_module = ask_json_module(source, &shards).unwrap_or_default();
     let (source, owner) = (source.address().to_string(), format!("{:016x}", fastrand::u64(..)));
     let (phase, held) = (FollowPhase::Loading, HeldDeadlines::default());
     Ok(FollowCheckpoint {
@@ -138,13 +160,26 @@ fn begin_move(source: &LiveSource, target: &TargetCluster) -> io::Result<FollowC
         held,
         scopes: None,
         has_gaps: false,
+        has_rounded: false,
+        json_module,
         shards,
     })
 }
 
+/// The module of the first primary that answers.
+fn ask_json_module(source: &LiveSource, shards: &[ShardCheckpoint]) -> Option<JsonModule> {
+    let mut primaries = shards.iter().filter_map(|it| source.connect_to_primary(&it.slots).ok());
+    primaries.find_map(|mut primary| read_json_module(&mut primary).ok())
+}
+
 fn empty_shards(shards: Vec<Shard>) -> Vec<ShardCheckpoint> {
     let position = StreamPosition::default();
-    let empty = |Shard { slots, .. }| ShardCheckpoint { slots, replication_id: None, position };
+    let empty = |Shard { slots, .. }| ShardCheckpoint {
+        slots,
+        replication_id: None,
+        position,
+        dirty: DirtyKeys::default(),
+    };
     shards.into_iter().map(empty).collect()
 }
 
@@ -191,6 +226,10 @@ impl<'a> Follower<'a> {
             self.checkpoint.has_gaps |= self.report.is_stale;
             self.save()?;
         }
+        if self.has_rounded_before {
+            self.report
+                .remark("warning: an earlier run has rounded numbers; --verify names the keys");
+        }
         self.report.notice(match self.checkpoint.has_gaps {
             true => "Kvorum has all writes that could be copied: move the clients now",
             false => "Kvorum has all writes of the source: move the clients now",
@@ -215,13 +254,17 @@ impl<'a> Follower<'a> {
         let is_loaded = self.checkpoint.phase != FollowPhase::Loading;
         self.checkpoint.has_gaps =
             is_loaded && (self.checkpoint.has_gaps || self.report.has_unsupported());
+        self.checkpoint.has_rounded =
+            is_loaded && (self.has_rounded_before || self.report.has_rounded());
         self.spool.write_checkpoint(&self.checkpoint)
     }
 
     fn begin_new_copy(&mut self) -> io::Result<()> {
         for shard in &mut self.checkpoint.shards {
             (shard.replication_id, shard.position) = (None, StreamPosition::default());
+            shard.dirty = DirtyKeys::default();
         }
+        self.has_rounded_before = false;
         self.checkpoint.copy += 1;
         self.checkpoint.scopes = None;
         (self.checkpoint.phase, self.is_resumed) = (FollowPhase::Loading, false);
@@ -399,6 +442,10 @@ impl<'a> Follower<'a> {
 
     fn load_snapshots(&mut self) -> io::Result<()> {
         self.claim_cluster()?;
+        // Another server may have taken the source's place since the last copy.
+        if let Some(module) = ask_json_module(self.source, &self.checkpoint.shards) {
+            self.checkpoint.json_module = module;
+        }
         let paths: Vec<_> = (0..self.checkpoint.shards.len())
             .map(|shard| self.spool.snapshot_path(shard))
             .collect();
@@ -438,31 +485,45 @@ impl<'a> Follower<'a> {
             let mut replayer =
                 Replayer::new(Some(self.target), scopes.clone(), stream, slots.clone(), *position);
             replayer.has_failed_attempt = self.is_resumed || self.checkpoint.copy > 1;
-            shards.push(ShardReplay { commands, replayer });
+            replayer.json_module = self.checkpoint.json_module;
+            let copier = DirtyKeyCopier::new(self.source, self.target, self.is_resumed);
+            shards.push(ShardReplay { commands, replayer, copier });
         }
         self.cut_over.is_possible.store(true, Ordering::SeqCst);
-        let (mut saved_at, mut check_at) = (Instant::now(), Instant::now() + CHECK_INTERVAL);
+        let (mut save_at, mut check_at) =
+            (Instant::now() + CHECKPOINT_INTERVAL, Instant::now() + CHECK_INTERVAL);
         let (mut final_offsets, mut was_in_sync) = (None::<Vec<u64>>, false);
         loop {
-            self.handle_events(events)?;
             let (mut is_idle, mut lag) = (true, 0);
             for (nth, shard) in shards.iter_mut().enumerate() {
                 is_idle &= !self.apply_batch(nth, shard)?;
                 let received = statuses[nth].received.load(Ordering::Relaxed);
                 lag += received.saturating_sub(shard.replayer.position().offset);
             }
+            // The id of a stream is reported before its commands are spooled.
+            self.handle_events(events)?;
+            let (mut is_keeping_up, mut dirty_count) = (true, 0);
+            for (ShardReplay { copier, .. }, known) in zip(&mut shards, &mut self.checkpoint.shards)
+            {
+                copier.write_round(known, &mut self.checkpoint.held, self.report)?;
+                is_keeping_up &= copier.is_keeping_up(&known.dirty);
+                dirty_count += known.dirty.len() as u64;
+            }
             let is_attached =
                 statuses.iter().all(|status| status.is_attached.load(Ordering::Relaxed));
             // Under steady writes the lag is never zero, but it stays within a read or two.
-            if is_attached && lag < BUFFER_SIZE as u64 && !std::mem::replace(&mut was_in_sync, true)
-            {
+            let is_in_sync = is_attached && is_keeping_up && lag < BUFFER_SIZE as u64;
+            if is_in_sync && !std::mem::replace(&mut was_in_sync, true) {
                 self.report.notice(IN_SYNC);
             }
             self.report.show_status(|report| {
                 let state = if is_attached { "following" } else { "not attached to the source" };
+                let dirty =
+                    (dirty_count > 0).then(|| format!(" and {}", counted(dirty_count, "key")));
                 format!(
-                    "{state}: lag {}, {} applied",
+                    "{state}: lag {}{}, {} applied",
                     counted(lag, "byte"),
+                    dirty.unwrap_or_default(),
                     counted(report.commands, "command")
                 )
             });
@@ -472,11 +533,12 @@ impl<'a> Follower<'a> {
                 continue;
             }
             let applied = self.checkpoint.shards.iter().map(|shard| shard.position.offset);
-            let is_done = final_offsets.as_ref().is_some_and(|ends| {
+            let has_last_writes = final_offsets.as_ref().is_some_and(|ends| {
                 let has_all =
                     |(applied, end): (u64, &u64)| applied >= *end || *end == u64::MAX && is_idle;
                 applied.zip(ends).all(has_all)
             });
+            let is_done = has_last_writes && self.is_copying_over(&mut shards)?;
             if is_done || Instant::now() >= check_at {
                 let started_at = Instant::now();
                 self.check_slots(is_done)?;
@@ -490,12 +552,18 @@ impl<'a> Follower<'a> {
                 warn_of_failed_member(self.target, has_failed, self.report)?;
                 return Ok(());
             }
-            if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
+            if Instant::now() >= save_at {
+                let started_at = Instant::now();
                 self.save()?;
                 for (nth, shard) in self.checkpoint.shards.iter().enumerate() {
                     self.spool.remove_applied(nth, shard.position.offset)?;
                 }
-                saved_at = Instant::now();
+                // With many dirty keys, a checkpoint takes a while.
+                save_at = Instant::now() + CHECKPOINT_INTERVAL.max(started_at.elapsed() * 10);
+            }
+            for (nth, ShardReplay { copier, .. }) in shards.iter_mut().enumerate() {
+                let received = statuses[nth].received.load(Ordering::Relaxed);
+                is_idle &= !copier.read_round(&self.checkpoint.shards[nth], received, self.report);
             }
             if is_idle {
                 thread::park_timeout(IDLE_WAIT);
@@ -503,16 +571,35 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Whether no dirty key is left, or the operator accepts those that cannot be copied.
+    fn is_copying_over(&mut self, shards: &mut [ShardReplay<'_>]) -> io::Result<bool> {
+        let (mut stalls, mut is_waiting) = (Vec::new(), false);
+        for (shard, known) in zip(shards, &self.checkpoint.shards) {
+            match shard.copier.check_progress(&known.dirty) {
+                Ok(()) => is_waiting |= !known.dirty.is_empty(),
+                Err(why) => stalls.push(why),
+            }
+        }
+        if is_waiting {
+            return Ok(false);
+        }
+        stalls.into_iter().try_for_each(|why| self.report.accept_stale(why)).map(|()| true)
+    }
+
     /// Applies one batch of a shard's stream. Returns whether there was anything to apply.
     fn apply_batch(&mut self, nth: usize, shard: &mut ShardReplay<'_>) -> io::Result<bool> {
-        let ShardReplay { commands, replayer } = shard;
+        let ShardReplay { commands, replayer, .. } = shard;
         let (before, mut barrier) = (replayer.position().offset, None);
         while barrier.is_none() && !replayer.is_full() {
-            match commands.next_command().map_err(|why| about("the replication stream", why))? {
-                Some(command) if is_barrier(&command) => barrier = Some(command),
+            let next = commands.next_command().map_err(|why| about("the replication stream", why));
+            let Some(command) = next? else { break };
+            if self.checkpoint.shards[nth].dirty.track(replayer.position().database, &command) {
+                replayer.skip(&command, self.report);
+            } else if is_barrier(&command) {
+                barrier = Some(command);
+            } else {
                 // A restart reads these commands again, so it learns of their deadlines again.
-                Some(command) => replayer.push(command, &mut self.checkpoint.held, self.report)?,
-                None => break,
+                replayer.push(command, &mut self.checkpoint.held, self.report)?;
             }
         }
         replayer.flush(self.report)?;
@@ -527,6 +614,7 @@ impl<'a> Follower<'a> {
             self.save()?;
         }
         self.checkpoint.shards[nth].position = replayer.position();
+        self.checkpoint.shards[nth].dirty.on_applied();
         Ok(replayer.position().offset > before)
     }
 

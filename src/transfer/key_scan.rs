@@ -29,6 +29,15 @@ pub(super) struct DumpedKey {
 }
 
 impl DumpedKey {
+    pub(super) fn size(&self) -> usize {
+        self.payload.len()
+    }
+
+    /// Whether it is a document with a number that Kvorum cannot hold exactly.
+    pub(super) fn is_rounded(&self) -> bool {
+        payload::is_rounded(&self.payload)
+    }
+
     /// The payload in RDB form, even if a node has answered in its native format.
     pub(super) fn rdb_payload(&self) -> Cow<'_, [u8]> {
         let Some(mut value) = native_payload_as_rdb(&self.payload) else {

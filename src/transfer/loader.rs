@@ -22,6 +22,7 @@ use super::backup::marker::{RestoreMarker, is_restore_marker};
 use super::bulk_writer::{BulkWriter, KeptKey};
 use super::connection::successful;
 use super::deadline::{HeldDeadlines, hold};
+use super::document_write::JsonModule;
 use super::key_scan::DumpedKey;
 use super::key_write::{KeyWrite, WriteMode, delete_key};
 use super::report::TransferReport;
@@ -45,6 +46,8 @@ pub(super) struct SnapshotInfo {
     /// The database that the replication stream behind it has selected.
     pub(super) stream_database: u64,
     pub(super) size: u64,
+    /// The JSON module that goes with the server that has written it, if that is known.
+    pub(super) json_module: Option<JsonModule>,
 }
 
 pub(super) struct KeyLoader<'a> {
@@ -119,6 +122,7 @@ impl<'a> KeyLoader<'a> {
     /// Loads an RDB file, and leaves `reader` behind it.
     pub(super) fn load_rdb(&mut self, reader: impl BufRead) -> io::Result<SnapshotInfo> {
         let (mut reader, mut stream_database) = (RdbReader::open(reader)?, 0);
+        let mut json_module = None;
         while let Some(record) = reader.next_record()? {
             match record {
                 RdbRecord::Key(key) => self.load_key(key, |sink| reader.read_value(sink))?,
@@ -126,13 +130,19 @@ impl<'a> KeyLoader<'a> {
                 RdbRecord::Aux(name, value) if name == b"repl-stream-db" => {
                     stream_database = parse_number(&value).unwrap_or(0);
                 }
+                RdbRecord::Aux(name, _) if name == b"valkey-ver" => {
+                    json_module = Some(JsonModule::ValkeyJson);
+                }
+                RdbRecord::Aux(name, _) if name == b"redis-ver" => {
+                    json_module.get_or_insert(JsonModule::RedisJson);
+                }
                 RdbRecord::Aux(..) => {}
                 RdbRecord::ModuleData(what) => {
                     self.report.add_unsupported(format!("data of a module: {what}"));
                 }
             }
         }
-        Ok(SnapshotInfo { stream_database, size: reader.offset() })
+        Ok(SnapshotInfo { stream_database, size: reader.offset(), json_module })
     }
 
     /// Loads a key from its DUMP payload.
@@ -253,9 +263,13 @@ impl<'a> KeyLoader<'a> {
             self.add_part(&mut value, part);
             Ok(())
         })?;
-        if let ValueOutcome::Unsupported(what) = outcome {
-            self.add_unsupported(&key, &what);
-            return Ok(());
+        match outcome {
+            ValueOutcome::Read => {}
+            ValueOutcome::Rounded => self.report.add_rounded(key.database, &key.name),
+            ValueOutcome::Unsupported(what) => {
+                self.add_unsupported(&key, &what);
+                return Ok(());
+            }
         }
         // Old releases of Redis could save an empty collection.
         let Some(last) = value.piece else { return Ok(()) };

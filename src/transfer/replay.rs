@@ -16,6 +16,8 @@ use bytes::Bytes;
 use kvorum_base::limits::{REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX};
 use kvorum_command::spec::parse::is_keyword;
 use kvorum_command::table::resolve;
+use kvorum_json::rounding::has_rounded_number;
+use kvorum_rdb::payload;
 use kvorum_resp::value::RespValue;
 
 use super::bulk_writer::BulkWriter;
@@ -25,6 +27,7 @@ use super::connection::{
     is_temporary, is_uncertain, receive_transaction, send_transaction, successful,
 };
 use super::deadline::HeldDeadlines;
+use super::document_write::{DocumentWrite, JsonModule};
 use super::key_scan::for_each_page;
 use super::progress_marker::{parse_marker, read_markers};
 use super::report::TransferReport;
@@ -143,6 +146,9 @@ pub(super) struct Replayer<'t> {
     attempt: Option<ReplayAttempt>,
     /// Whether an earlier attempt, perhaps of another process, has ended with an unknown outcome.
     pub(super) has_failed_attempt: bool,
+    pub(super) json_module: JsonModule,
+    /// Whether a deadline may depend on `json_module`.
+    pub(super) has_assumed_module: bool,
 }
 
 /// Whether a command cannot run in a transaction. Repeating it does no harm as long as no later
@@ -173,6 +179,8 @@ impl<'t> Replayer<'t> {
             applied: position.last_marker.into_iter().collect(),
             attempt: None,
             has_failed_attempt: false,
+            json_module: JsonModule::default(),
+            has_assumed_module: false,
         }
     }
 
@@ -188,6 +196,13 @@ impl<'t> Replayer<'t> {
     /// Selects database 0, as at the start of a file.
     pub(super) fn reset_database(&mut self) {
         self.position.database = 0;
+    }
+
+    /// Passes over a command whose keys are copied instead.
+    pub(super) fn skip(&mut self, command: &StreamedCommand, report: &mut TransferReport) {
+        self.position.offset = command.offsets.end;
+        self.batch_commands += 1;
+        report.commands += 1;
     }
 
     /// Adds a command that is no [barrier](is_barrier) to the batch.
@@ -222,15 +237,32 @@ impl<'t> Replayer<'t> {
                     return Ok(());
                 }
             }
+            ("restore" | "restore-asking", [key, _, dumped, ..]) if payload::is_rounded(dumped) => {
+                report.add_rounded(database, key);
+                held.hold_in(&name, &mut args, now_ms());
+            }
             _ => held.hold_in(&name, &mut args, now_ms()),
         }
-        let parts = match self.split(database, &args)? {
+        let mut parts = match self.split(database, &args)? {
             Ok(parts) => parts,
             Err(why) => {
                 report.add_unsupported(format!("{}: {why}", describe_command(database, &args)));
                 return Ok(());
             }
         };
+        if let Some(DocumentWrite::Roots(roots)) = DocumentWrite::of(&args) {
+            self.has_assumed_module |= held.has_keys;
+            for (key, text) in roots {
+                if has_rounded_number(text) {
+                    report.add_rounded(database, key);
+                }
+                if held.has_keys && self.json_module == JsonModule::ValkeyJson {
+                    let (scope, args) =
+                        (self.scopes.scope_of(key), vec!["PERSIST".into(), key.clone()]);
+                    parts.push(CommandPart { scope, args, copies: Vec::new() });
+                }
+            }
+        }
         report.commands += 1;
         for part in parts {
             self.batch_commands += 1;

@@ -8,8 +8,15 @@ use std::time::{Duration, Instant};
 
 use kvorum_base::size::{format_bytes, format_thousands};
 
+use super::describe_key;
+use super::key_list::KeyList;
+
 /// The most unsupported items that are listed by name.
 const NAMED_MAX: usize = 100;
+
+/// Precedes the keys with numbers that have changed in value.
+pub(super) const ROUNDED: &str =
+    "warning: these documents have numbers with more digits than a double, which Kvorum rounds:";
 
 /// Keys between two looks at the clock.
 const KEYS_PER_TICK: u64 = 256;
@@ -61,6 +68,11 @@ pub struct TransferReport {
     pub(super) expired: u64,
     /// The keys that were not written because they exist.
     pub(super) existing: u64,
+    /// How often a [dirty key](super::dirty_keys) was written.
+    copied_again: u64,
+    rounded: KeyList,
+    /// Whether the first rounded key is shown at once, because the summary comes after a cut-over.
+    pub(super) announces_rounding: bool,
     unsupported: u64,
     unsupported_names: Vec<String>,
     remarks: Vec<String>,
@@ -88,6 +100,9 @@ impl TransferReport {
             commands: 0,
             expired: 0,
             existing: 0,
+            copied_again: 0,
+            rounded: KeyList::default(),
+            announces_rounding: false,
             unsupported: 0,
             unsupported_names: Vec::new(),
             remarks: Vec::new(),
@@ -98,6 +113,7 @@ impl TransferReport {
     pub(super) fn reset_counts(&mut self) {
         (self.keys, self.libraries, self.commands, self.expired) = (0, 0, 0, 0);
         self.keys_by_type.clear();
+        (self.copied_again, self.rounded) = (0, KeyList::default());
         self.reset_unsupported();
     }
 
@@ -146,6 +162,33 @@ impl TransferReport {
     pub(super) fn uncount_existing(&mut self, type_name: &'static str) {
         *self.keys_by_type.entry(type_name).or_default() -= 1;
         (self.keys, self.existing) = (self.keys - 1, self.existing + 1);
+    }
+
+    /// Runs `write`, whose keys are counted apart because they are not new.
+    pub(super) fn count_as_copied_again(
+        &mut self,
+        write: &mut dyn FnMut(&mut TransferReport) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (keys, keys_by_type) = (self.keys, self.keys_by_type.clone());
+        let outcome = write(self);
+        self.copied_again += self.keys - keys;
+        (self.keys, self.keys_by_type) = (keys, keys_by_type);
+        outcome
+    }
+
+    /// Records a document with a number that has changed in value.
+    pub(super) fn add_rounded(&mut self, database: u64, name: &[u8]) {
+        if self.announces_rounding && !self.has_rounded() {
+            self.notice(&format!(
+                "warning: a number in {} is rounded to a double; the summary lists such keys",
+                describe_key(database, name)
+            ));
+        }
+        self.rounded.add(database, name);
+    }
+
+    pub(super) fn has_rounded(&self) -> bool {
+        !self.rounded.is_empty()
     }
 
     /// Records something that Kvorum cannot hold.
@@ -243,6 +286,7 @@ impl TransferReport {
             ("function library", self.libraries),
             ("expired, left out", self.expired),
             ("existing, left as they are", self.existing),
+            ("copied again after JSON edits", self.copied_again),
         ];
         let rows = self.keys_by_type.iter().map(|(name, count)| (*name, *count)).chain(others);
         for (name, count) in rows.filter(|(_, count)| *count > 0) {
@@ -251,6 +295,9 @@ impl TransferReport {
         if self.has_unsupported() {
             text +=
                 &format!("\nskipped, because Kvorum cannot take it:{}", self.unsupported_list());
+        }
+        if self.has_rounded() {
+            text += &format!("\n{ROUNDED}{}", self.rounded);
         }
         self.with_remarks(text)
     }

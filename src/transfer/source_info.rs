@@ -5,12 +5,28 @@ use std::io;
 use kvorum_resp::value::RespValue;
 
 use super::connection::{Requester, ServerAddress, info_value, map_field};
+use super::document_write::JsonModule;
 use super::printable;
 
 /// The end of a replication stream at one instant.
 pub(super) struct StreamEnd {
     pub(super) id: String,
     pub(super) offset: u64,
+}
+
+/// The JSON module that a server has, or else the one that it would load.
+pub(super) fn read_json_module(server: &mut dyn Requester) -> io::Result<JsonModule> {
+    // ACL rules do not apply to HELLO. A server that lacks it is older than Valkey.
+    let reply = server.ask(&[b"HELLO", b"2"])?;
+    let is = |map, field, text: &str| {
+        map_field(map, field).and_then(RespValue::as_bytes) == Some(text.as_bytes())
+    };
+    let modules = map_field(&reply, "modules").and_then(RespValue::as_items).unwrap_or_default();
+    let has = |name| modules.iter().any(|module| is(module, "name", name));
+    Ok(match has("json") || is(&reply, "server", "valkey") && !has("ReJSON") {
+        true => JsonModule::ValkeyJson,
+        false => JsonModule::RedisJson,
+    })
 }
 
 /// The state of one server.

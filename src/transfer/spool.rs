@@ -6,8 +6,9 @@
 //! N.OFFSET.commands    its replication stream from OFFSET, until that is applied
 //! ```
 //!
-//! Invariant: the cluster has applied everything before the checkpoint. What it has applied beyond
-//! that, its [markers](super::progress_marker) say.
+//! Invariant: the cluster has applied everything before the checkpoint, except to the
+//! [dirty keys](super::dirty_keys) that it lists. What it has applied beyond that, its
+//! [markers](super::progress_marker) say.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -21,6 +22,8 @@ use kvorum_base::limits::SLOTS;
 
 use super::about;
 use super::deadline::HeldDeadlines;
+use super::dirty_keys::{DatabaseKey, DirtyKeys};
+use super::document_write::JsonModule;
 use super::replay::StreamPosition;
 use super::scope_map::MarkerScope;
 use super::source::SlotRanges;
@@ -46,6 +49,7 @@ pub(super) struct ShardCheckpoint {
     /// The id of the stream, once its snapshot is here.
     pub(super) replication_id: Option<String>,
     pub(super) position: StreamPosition,
+    pub(super) dirty: DirtyKeys,
 }
 
 /// The content of `state.json`.
@@ -65,6 +69,9 @@ pub(super) struct FollowCheckpoint {
     pub(super) scopes: Option<u64>,
     /// Whether this copy has left out any of the source's data.
     pub(super) has_gaps: bool,
+    /// Whether this copy has rounded a number.
+    pub(super) has_rounded: bool,
+    pub(super) json_module: JsonModule,
     pub(super) shards: Vec<ShardCheckpoint>,
 }
 
@@ -73,11 +80,15 @@ impl FollowCheckpoint {
         let shards = self.shards.iter().map(|shard| {
             let StreamPosition { offset, database, last_marker } = shard.position;
             let (slots, id) = (&shard.slots.0, &shard.replication_id);
+            // Each byte of a name is the character of that number.
+            let text = |name: &[u8]| name.iter().copied().map(char::from).collect::<String>();
+            let dirty = shard.dirty.keys_to_save().map(|(database, name)| (database, text(name)));
             json!({
                 "slots": slots,
                 "id": id,
                 "offset": offset,
                 "db": database,
+                "dirty": dirty.collect::<Vec<_>>(),
                 "marker": last_marker.map(|(scope, end)| (scope.slot, end, scope.ring)),
             })
         });
@@ -91,6 +102,8 @@ impl FollowCheckpoint {
             "held": [self.held.has_keys, self.held.has_fields],
             "scopes": self.scopes,
             "gaps": self.has_gaps,
+            "rounded": self.has_rounded,
+            "valkey_json": self.json_module == JsonModule::ValkeyJson,
             "shards": shards.collect::<Vec<_>>(),
         })
     }
@@ -99,6 +112,10 @@ impl FollowCheckpoint {
         let all: Value =
             serde_json::from_slice(text).ok().filter(|it: &Value| it["format"] == FORMAT)?;
         let slot = |slot: &Value| u16::try_from(slot.as_u64()?).ok().filter(|slot| *slot < SLOTS);
+        let key = |key: &Value| -> Option<DatabaseKey> {
+            let name = key[1].as_str()?.chars().map(|letter| u8::try_from(letter).ok());
+            Some((key[0].as_u64()?, name.collect::<Option<_>>()?))
+        };
         let shard = |shard: &Value| {
             let ranges = shard["slots"].as_array()?.iter().map(|it| slot(&it[0]).zip(slot(&it[1])));
             let marker = &shard["marker"];
@@ -111,6 +128,12 @@ impl FollowCheckpoint {
                 slots: SlotRanges(ranges.collect::<Option<_>>()?),
                 replication_id: shard["id"].as_str().map(str::to_owned),
                 position: StreamPosition { offset, database, last_marker },
+                dirty: shard["dirty"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .map(key)
+                    .collect::<Option<_>>()?,
             })
         };
         let phases = [FollowPhase::Loading, FollowPhase::Following, FollowPhase::Finishing];
@@ -125,6 +148,11 @@ impl FollowCheckpoint {
             held: HeldDeadlines { has_keys, has_fields },
             scopes: all["scopes"].as_u64(),
             has_gaps: all["gaps"] == true,
+            has_rounded: all["rounded"] == true,
+            json_module: match all["valkey_json"] == true {
+                true => JsonModule::ValkeyJson,
+                false => JsonModule::RedisJson,
+            },
             shards: all["shards"].as_array()?.iter().map(shard).collect::<Option<_>>()?,
         })
     }
@@ -333,7 +361,7 @@ mod tests {
 
     #[test]
     fn checkpoint_keeps_its_format() {
-        let text = r#"{"copy":2,"format":1,"gaps":true,"held":[true,false],"marked":16,"owner":"o","phase":1,"scopes":7,"shards":[{"db":3,"id":"i","marker":[5,8,1],"offset":9,"slots":[[0,16383]]}],"source":"h:1"}"#;
+        let text = r#"{"copy":2,"format":1,"gaps":true,"held":[true,false],"marked":16,"owner":"o","phase":1,"rounded":true,"scopes":7,"shards":[{"db":3,"dirty":[[2,"k\u0000ÿ"]],"id":"i","marker":[5,8,1],"offset":9,"slots":[[0,16383]]}],"source":"h:1","valkey_json":true}"#;
         let checkpoint = FollowCheckpoint::parse(text.as_bytes()).unwrap();
         assert_eq!(checkpoint.to_json().to_string(), text);
     }

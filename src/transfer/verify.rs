@@ -25,10 +25,11 @@ use kvorum_resp::value::RespValue;
 
 use super::connection::{Requester, successful};
 use super::deadline::release;
+use super::key_list::KeyList;
 use super::key_scan::{
     DumpedKey, PAGE_KEYS_MAX, ask_each, dump_keys, for_each_page, libraries, source_libraries,
 };
-use super::report::{TransferReport, counted};
+use super::report::{ROUNDED, TransferReport, counted};
 use super::scope_map::ScopeMap;
 use super::source::{LiveSource, Shard};
 use super::source_check::read_completely;
@@ -204,6 +205,8 @@ pub(super) struct Comparison<'a> {
     node: RespConnection,
     scopes: ScopeMap,
     skips_unsupported: bool,
+    /// The documents that are equal only once the source's numbers are rounded.
+    rounded: KeyList,
 }
 
 impl<'a> Comparison<'a> {
@@ -216,7 +219,8 @@ impl<'a> Comparison<'a> {
         let connect = |it: &Shard| source.connect(&it.address).map(|link| (it.clone(), link));
         let shards = shards.iter().map(connect).collect::<io::Result<_>>()?;
         let (node, scopes) = (target.connect()?, ScopeMap::discover(Some(target))?);
-        Ok(Comparison { source, target, shards, node, scopes, skips_unsupported })
+        let rounded = KeyList::default();
+        Ok(Comparison { source, target, shards, node, scopes, skips_unsupported, rounded })
     }
 
     /// The source's function libraries, if the cluster has others.
@@ -301,6 +305,8 @@ impl<'a> Comparison<'a> {
             }
             if let Some(reason) = source.difference(copy) {
                 differences.push(KeyDifference { database, key, dumped, source, reason });
+            } else if dumped.as_ref().is_some_and(DumpedKey::is_rounded) {
+                self.rounded.add(database, &key);
             }
         }
         Ok(differences)
@@ -368,9 +374,15 @@ fn list_differences(
         list += "\n  the function libraries differ";
     }
     let compared = format!("compared {}", counted(compared, "key"));
+    let (verdict, rounded) = match comparison.rounded {
+        keys if keys.is_empty() => ("no difference", String::new()),
+        // No import could remove this difference, so it is no error.
+        keys => ("equal except for rounded numbers", format!("\n{ROUNDED}{keys}")),
+    };
     if list.is_empty() {
-        return Ok(report.with_remarks(format!("{compared}: no difference")));
+        return Ok(report.with_remarks(format!("{compared}: {verdict}{rounded}")));
     }
+    list += &rounded;
     let differing = suspects.len() as u64 + overflow + u64::from(do_libraries_differ);
     Err(io::Error::other(format!("{compared}: {} found{list}", counted(differing, "difference"))))
 }

@@ -2,14 +2,17 @@
 
 mod backup;
 mod backup_faults;
+mod document_edits;
 mod documents;
 mod export;
+mod fake_source;
 mod files;
 mod follow;
 mod importer;
 mod keyspaces;
 mod payloads;
 mod restore;
+mod rounded_numbers;
 mod sources;
 mod startup;
 mod tls;
