@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::BuildHasherDefault;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mlua::{BString, Function, Table, Value};
 
@@ -68,6 +69,31 @@ pub struct ScriptEngine {
     scripts: CompiledCache<Function>,
     libraries: CompiledCache<Table>,
     runs: u32,
+    reported: ReportedMemory,
+}
+
+static TOTAL_MEMORY: AtomicUsize = AtomicUsize::new(0);
+
+/// The bytes in the Lua states of all threads, as of their start or their last step of collection.
+pub fn total_memory() -> usize {
+    TOTAL_MEMORY.load(Ordering::Relaxed)
+}
+
+/// One engine's part of [`total_memory`].
+#[derive(Debug, Default)]
+struct ReportedMemory(usize);
+
+impl ReportedMemory {
+    fn set(&mut self, size: usize) {
+        TOTAL_MEMORY.fetch_add(size.wrapping_sub(self.0), Ordering::Relaxed);
+        self.0 = size;
+    }
+}
+
+impl Drop for ReportedMemory {
+    fn drop(&mut self) {
+        self.set(0);
+    }
 }
 
 /// An LRU cache of compiled code, keyed by the digest of its source.
@@ -112,7 +138,9 @@ impl ScriptEngine {
         let state = LuaSandbox::new(options.memory_max, &options.version)
             .expect("Lua initializes within its memory limit");
         let (scripts, libraries) = (CompiledCache::new(), CompiledCache::new());
-        ScriptEngine { options, state, scripts, libraries, runs: 0 }
+        let mut reported = ReportedMemory::default();
+        reported.set(state.lua.used_memory());
+        ScriptEngine { options, state, scripts, libraries, runs: 0, reported }
     }
 
     /// Memory limit of the Lua state, in bytes.
@@ -275,6 +303,7 @@ impl ScriptEngine {
         if self.runs.is_multiple_of(RUNS_PER_GC_STEP) {
             // The step may finish a cycle. If it fails, the check below catches the effect.
             let _ = self.state.lua.gc_step();
+            self.reported.set(self.used_memory());
         }
         if self.used_memory() > half {
             let _ = self.state.lua.gc_collect();

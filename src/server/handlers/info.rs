@@ -402,6 +402,7 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);
     let clients = server.clients.all();
     text.field("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
+    text.size("used_memory_lua", kvorum_script::engine::total_memory() as u64);
     text.field("number_of_cached_scripts", server.node.executor.local.scripting.scripts.count());
     text.field("mem_allocator", "jemalloc");
     text.field("keys_on_disk", memory.keys_on_disk);
@@ -596,6 +597,9 @@ fn write_cpu(_: &Server, text: &mut InfoWriter) {
     let (system, user) = process::cpu_time();
     text.field("used_cpu_sys", format_args!("{system:.6}"));
     text.field("used_cpu_user", format_args!("{user:.6}"));
+    // Redis forks to save. A node starts no child process.
+    text.field("used_cpu_sys_children", "0.000000");
+    text.field("used_cpu_user_children", "0.000000");
 }
 
 fn write_quorum(server: &Server, text: &mut InfoWriter) {

@@ -512,6 +512,7 @@ fn scripts_sent_by_eval_are_evicted_on_every_node_and_loaded_ones_stay() {
     for (node, count) in [(1, "500"), (2, "501")] {
         let mut client = cluster.client(node);
         assert_eq!(client.info("memory", "number_of_cached_scripts").expect("INFO"), count);
+        assert_ne!(client.info("memory", "used_memory_lua").expect("INFO"), "0");
         assert_eq!(client.info("stats", "evicted_scripts").expect("INFO"), "100");
     }
     let call = [b"EVALSHA", loaded.last_string().expect("a SHA-1"), b"0"];
