@@ -12,12 +12,13 @@
 //! | memory used u64 | limit u64 | disk used u64 | limit u64              from format 2
 //!  | region lag u32                                                       format 3 only
 //! | disk wait u32                                                         with flag DISK_SLOW
+//! | free disk u64                                                         with 128 added to the format
 //! ```
 //!
 //! Format 3 is only for clusters with regions.
 //! Format 2 is only for peers that are known to read it. A heartbeat without usage figures is
-//! written in format 1. The flags from `NEEDS_EVICTION` on are only for peers that are known to
-//! read them.
+//! written in format 1. The flags from `NEEDS_EVICTION` on and the free disk are only for peers
+//! that are known to read them.
 //!
 //! Invariant: encoding round-trips, and no input makes decoding panic or allocate more than the
 //! limits below.
@@ -32,6 +33,7 @@ use super::usage::MemberUsage;
 const FORMAT: u8 = 1;
 const FORMAT_WITH_USAGE: u8 = 2;
 const FORMAT_WITH_REGION_LAG: u8 = 3;
+const WITH_DISK_FREE: u8 = 128;
 
 /// Maximum suspects per heartbeat. More than that means a partition so wide that any subset will
 /// do.
@@ -64,6 +66,8 @@ pub struct GossipReport {
     pub epoch: u64,
     /// Its memory and disk usage; `None` from an earlier release.
     pub fullness: Option<MemberUsage>,
+    /// The free bytes of its disk, if `fullness` is about `maxdisk` instead.
+    pub disk_free: Option<u64>,
     /// The age of its oldest write that no other region has; `None` without regions.
     pub region_lag_ms: Option<u32>,
     /// Whether it holds too much, and the vnodes that it coordinates have no key left to evict.
@@ -131,11 +135,12 @@ impl Message {
     /// Appends the bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        out.put_u8(match (self.own.fullness, self.own.region_lag_ms) {
+        let format = match (self.own.fullness, self.own.region_lag_ms) {
             (None, _) => FORMAT,
             (Some(_), None) => FORMAT_WITH_USAGE,
             (Some(_), Some(_)) => FORMAT_WITH_REGION_LAG,
-        });
+        };
+        out.put_u8(format | flag(self.own.disk_free.is_some(), WITH_DISK_FREE));
         out.put_u8(
             flag(self.own.counting, ELIGIBLE)
                 | flag(self.leaving, LEAVING)
@@ -174,6 +179,7 @@ impl Message {
         if self.own.disk_wait_ms > 0 {
             out.put_u32(self.own.disk_wait_ms);
         }
+        self.own.disk_free.into_iter().for_each(|free| out.put_u64(free));
     }
 
     /// Decodes one heartbeat.
@@ -182,7 +188,8 @@ impl Message {
     /// The bytes are not a valid heartbeat.
     pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
         let mut cursor = Cursor::new(bytes);
-        let format = cursor.u8()?;
+        let first = cursor.u8()?;
+        let format = first & !WITH_DISK_FREE;
         if ![FORMAT, FORMAT_WITH_USAGE, FORMAT_WITH_REGION_LAG].contains(&format) {
             return Err(WireError::Malformed("format of a heartbeat"));
         }
@@ -201,6 +208,7 @@ impl Message {
             commands_per_s: cursor.u32()?,
             recovering: cursor.u16()?,
             fullness: None,
+            disk_free: None,
             region_lag_ms: None,
         };
         let suspects = list(&mut cursor, SUSPECTS_MAX, |cursor| {
@@ -219,6 +227,9 @@ impl Message {
         }
         if flags & DISK_SLOW != 0 {
             own.disk_wait_ms = cursor.u32()?;
+        }
+        if first & WITH_DISK_FREE != 0 {
+            own.disk_free = Some(cursor.u64()?);
         }
         cursor.end()?;
         let (leaving, clock_skewed) = (flags & LEAVING != 0, flags & CLOCK_SKEWED != 0);
@@ -298,6 +309,7 @@ mod tests {
                 disk_wait_ms: wait_ms.unwrap_or(0),
                 is_disk_stalled,
                 is_busy: own.epoch % 2 == 1,
+                disk_free: (own.epoch % 3 == 1).then_some(own.epoch),
                 is_clock_confirmed: own.epoch % 3 == 1,
                 ..own
             },

@@ -199,6 +199,7 @@ impl Node {
                 let peer = self.cluster.routes.index(to);
                 let supports =
                     |what| peer.is_some_and(|peer| self.replication.supports(peer, what));
+                message.own.disk_free.take_if(|_| !supports(Capability::FreeDisk));
                 // An earlier release would take over from this node.
                 message.clock_skewed &= supports(Capability::MajorityTime);
                 message.own.is_clock_confirmed &= supports(Capability::MajorityTime);

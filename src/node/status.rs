@@ -77,6 +77,12 @@ impl Node {
             },
             is_disk_stalled: disk.is_stalled || disk.must_step_down,
             fullness: Some(self.engine.usage()),
+            disk_free: self
+                .engine
+                .log
+                .as_ref()
+                .filter(|_| self.engine.data_limits().disk > 0)
+                .and_then(|log| log.recorded_free_space()),
             region_lag_ms: self.own_region_lag_ms(),
             needs_eviction: self.limiter.needs_peer_eviction.load(Ordering::Relaxed),
             ..own

@@ -228,6 +228,11 @@ impl TxnTable {
         }
     }
 
+    /// Whether the request of `header` has its lock here, and its stage has not run yet.
+    pub fn is_locked_for(&self, header: &PartHeader) -> bool {
+        self.locks.get(&header.id).is_some_and(|lock| lock.stage == header.stage)
+    }
+
     /// Stores a decision, unless the request was aborted or another node has got further.
     fn decide(&mut self, header: &PartHeader, changes: &mut Vec<FieldChange>) -> bool {
         let is_due = match self.decisions.get(&header.id) {

@@ -13,6 +13,7 @@ use kvorum_storage::log::disk::DiskSpace;
 use kvorum_storage::log::space_reserve::{TIGHT_FREE_MAX, is_low};
 
 use super::DataLimiter;
+use crate::common::clock::now;
 
 impl DataLimiter {
     /// Measures the disk on each tick, and whenever a log takes more of it.
@@ -64,6 +65,7 @@ impl DataLimiter {
         let awaits = routes.all_members().any(|it| routes.awaits_compaction(it) && is_linked(it));
         for engine in groups.iter().chain([&self.engine]) {
             engine.awaits_compaction.store(awaits, Ordering::Relaxed);
+            engine.groups_on_disk.store(groups.len(), Ordering::Relaxed);
             if is_low && (awaits || !was_low) {
                 // A group's driver would notice it only at its next tick.
                 let is_group = !Arc::ptr_eq(engine, &self.engine);
@@ -74,16 +76,18 @@ impl DataLimiter {
     }
 
     /// Tells each log how large a write its replicas can store. A frame that they cannot would hold up
-    /// all later writes, also deletes. With `maxdisk`, the members report that instead of their disks.
+    /// all later writes, also deletes.
     pub(super) fn poll_replica_space(&self, has_maxdisk: bool) {
         let routes = &self.cluster.routes;
         let tight_space_of = |peer| {
-            let ResourceUsage { used, limit } = self.usage_of(routes.node(peer)).disk;
-            let free = limit.saturating_sub(used);
-            (limit > 0 && free < 2 * TIGHT_FREE_MAX).then(|| (routes.node(peer), free))
+            let node = routes.node(peer);
+            let report = self.cluster.gossip_view(node, self.cluster.monotonic_now())?.report?;
+            let ResourceUsage { used, limit } = report.fullness?.disk;
+            let of_usage = (limit > 0 && !has_maxdisk).then(|| limit.saturating_sub(used));
+            let free = report.disk_free.or(of_usage)?;
+            (free < 2 * TIGHT_FREE_MAX).then_some((node, free))
         };
-        let peers = self.cluster.peers().filter(|_| !has_maxdisk);
-        let free = BTreeMap::from_iter(peers.filter_map(tight_space_of));
+        let free = BTreeMap::from_iter(self.cluster.peers().filter_map(tight_space_of));
         let is_linked_peer = |peer| peer != routes.me() && routes.reachability(peer).is_linked();
         let free_on = |mut replicas: Vec<NodeId>, copies: usize| {
             replicas.retain(|&node| routes.index(node).is_some_and(is_linked_peer));
@@ -96,20 +100,28 @@ impl DataLimiter {
                 && !self.executor.groups.contains(vnode)
         };
         let of_vnode = |vnode| {
+            // A fallback replica only takes the place of one that is known to store nothing.
+            let is_out = |&it: &MemberIndex| {
+                it != routes.me() && (!is_linked_peer(it) || routes.is_log_failing(it))
+            };
+            let out = routes.replicas(vnode).iter().filter(|it| is_out(it)).count();
             let replicas = routes.replicas(vnode).iter().map(|&it| routes.node(it));
             let w = self.cluster.strictest_at(vnode).w_min();
-            free_on(replicas.chain(routes.fallbacks(vnode)).collect(), w.into())
+            free_on(
+                replicas.chain(routes.fallbacks(vnode).into_iter().take(out)).collect(),
+                w.into(),
+            )
         };
         let vnodes = self.cluster.replica_vnodes().take_while(|_| !free.is_empty());
         let least = vnodes.filter(is_own).map(of_vnode).min().unwrap_or(u64::MAX);
-        self.engine.log.iter().for_each(|log| log.record_replica_space(least));
+        self.engine.log.iter().for_each(|log| log.record_replica_space(least, now()));
         for group in self.executor.groups.all() {
             let Some(log) = group.scheduler().and_then(|it| it.engine.log.clone()) else {
                 continue;
             };
             let voters = Vec::from_iter(self.cluster.topology().planned_replicas(&group.spec));
             let majority = voters.len() / 2 + 1;
-            log.record_replica_space(free_on(voters, majority));
+            log.record_replica_space(free_on(voters, majority), now());
         }
     }
 

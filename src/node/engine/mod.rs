@@ -19,7 +19,7 @@ mod write_size;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -187,6 +187,8 @@ pub struct Engine {
     pub(crate) space_changed: Arc<Notify>,
     /// Whether compaction needs the rest of some member's reserve.
     pub(super) awaits_compaction: AtomicBool,
+    /// The `linear` groups whose logs share its disk.
+    pub(super) groups_on_disk: AtomicUsize,
     /// Whether the node's data is close to a limit at which keys are evicted.
     pub(super) is_near_eviction: AtomicBool,
     /// Whether the end of a data loss is being persisted.
@@ -240,6 +242,7 @@ impl Engine {
             needs_full_disk: AtomicBool::new(false),
             space_changed: Arc::default(),
             awaits_compaction: AtomicBool::new(false),
+            groups_on_disk: AtomicUsize::new(1),
             is_near_eviction: AtomicBool::new(false),
             is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),

@@ -111,6 +111,7 @@ impl RepairService {
         // Under one lock, so that a position beyond the gap is never seen without the gap.
         self.pending_sync.update(|pending, _| {
             if self.replication.on_resume(peer, after, gap) {
+                self.engine.store.revoke_absence_tickets();
                 pending.on_gap(self.cluster.routes.node(peer), after);
             }
         });
@@ -128,6 +129,7 @@ impl RepairService {
     pub(crate) fn on_stream_miscounted(&self, peer: MemberIndex) {
         let peer = self.cluster.routes.node(peer);
         error!(%peer, "replication sequence mismatch with a peer; resyncing all shared vnodes");
+        self.engine.store.revoke_absence_tickets();
         self.pending_sync.update(|pending, out| pending.on_stream_mismatch(peer, out));
     }
 

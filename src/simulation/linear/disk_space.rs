@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::platform::Instant;
 use crate::simulation::harness::conditions::MAXDISK;
 use crate::simulation::seeds::simulate;
-use crate::support::client::Value;
+use crate::support::client::{Value, pairs};
 use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
 use crate::support::group_view::GroupView;
@@ -19,11 +19,18 @@ fn full_disk_of_a_follower_lowers_no_limit_of_the_others() {
     simulate(|| {
         let (cluster, leader) = start(options(3, &format!("--maxdisk {MAXDISK}")));
         let full = others(leader)[0];
-        cluster.set_disk_full(full, true);
         until("the leader knows of the full disk", WITHIN, || {
+            // Again and again, since a file that it removes leaves space.
+            cluster.set_disk_full(full, true);
             let shown = connect(&cluster, leader).info("cluster", "fullest_disk_perc").unwrap();
             if shown == "100.00" { Ok(()) } else { Err(shown) }
         });
+        // The previous release takes a member's `maxdisk` from this figure.
+        let Ok(Value::Array(members)) = connect(&cluster, leader).run("KV.STATUS") else {
+            panic!("no status")
+        };
+        let limit_of = |node: usize| pairs(&members[node - 1])["disk-limit"].clone();
+        assert_eq!(limit_of(full), limit_of(leader));
         write(&cluster, leader, 10, 10);
     });
 }

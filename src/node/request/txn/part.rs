@@ -18,11 +18,12 @@ use kvorum_resp::reply::Reply;
 use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::view::{KeyReader, ValueKind};
 
-use super::space_check::SpaceCheck;
+use super::space_check::{SpaceCheck, has_space_to_run};
 use super::{CROSSSLOT, TxnExecutor, watch_digest};
-use super::{SIZE_MAX, no_space_error};
 
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
+const AWAITS_SPACE: &str =
+    "TRYAGAIN a shard of the request has no disk space left, nothing was done";
 const EXPIRED: KeyEvents = &[KeyEvent::new(EventClass::Expired, "expired")];
 
 /// Whether a request is a shard's part of a read that takes no locks.
@@ -78,11 +79,16 @@ impl TxnExecutor<'_, '_> {
         }
         if let (true, Some(TxnStep::Replied(check))) = (header.op.waits(), steps.last()) {
             let check = SpaceCheck::decode(check).map_err(|_| MALFORMED)?;
-            let script_size_max = self.executor.engine.script_memory_limit(SIZE_MAX);
-            let claimed = check.claim(self.txn, script_size_max).ok_or_else(no_space_error)?;
+            let claimed = check.claim(self.txn, &self.executor.engine)?;
             if header.op == PartOp::Lock {
                 reply.replies.push(claimed.to_le_bytes().to_vec());
             }
+        }
+        if matches!(header.op, PartOp::Decide | PartOp::Run)
+            && !has_space_to_run(self.txn, steps)
+            && self.executor.txns().is_some_and(|txns| txns.update(|it| it.is_locked_for(&header)))
+        {
+            return Err(AWAITS_SPACE.into());
         }
         self.txn.begin_multi();
         let txns = self.executor.txns().filter(|txns| self.txn.read(&txns.key).is_some());

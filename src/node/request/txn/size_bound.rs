@@ -11,7 +11,7 @@ use kvorum_storage::store::txn::TxnGuard;
 
 use super::SpecAndArgs;
 
-/// A key that grows by fewer bytes is not worth tracking.
+/// A command that logs fewer bytes is not worth tracking by key.
 const TRACKED_SIZE_MIN: usize = 1 << 10;
 
 /// The most that these commands log. A script may write up to `script_size_max` bytes.
@@ -21,7 +21,7 @@ pub(super) fn size_bound<'a>(
     script_size_max: usize,
 ) -> usize {
     let (mut sizes, mut total, mut for_scripts) =
-        (ValueSizes { txn, changed: BTreeMap::new() }, 0, 0);
+        (ValueSizes { txn, changed: BTreeMap::new(), untracked: 0 }, 0, 0);
     for command @ (spec, _) in commands {
         if matches!(spec.run, ExecKind::Atomic(_)) {
             for_scripts = script_size_max;
@@ -51,6 +51,8 @@ fn keys_of<'a>((spec, args): SpecAndArgs<'a>) -> impl Iterator<Item = (&'a [u8],
 struct ValueSizes<'t, 'u, 'a> {
     txn: &'t TxnGuard<'u>,
     changed: BTreeMap<&'a [u8], LoggedSize>,
+    /// What small commands have added, to any key.
+    untracked: usize,
 }
 
 impl<'a> ValueSizes<'_, '_, 'a> {
@@ -63,22 +65,27 @@ impl<'a> ValueSizes<'_, '_, 'a> {
     fn rewritten_size(&self, spec: &Spec, key: &[u8]) -> usize {
         let is_ttl_change = !spec.builds_value() && spec.categories.has(AclCategory::Keyspace);
         let size = self.size_of(key);
-        if is_ttl_change { size.with_ttl } else { size.whole }
+        if is_ttl_change { size.with_ttl } else { size.whole + self.untracked }
     }
 
     fn bound_of(&mut self, command @ (spec, args): SpecAndArgs<'a>) -> usize {
-        let mut size = args.iter().map(|arg| arg.len()).sum();
+        let given = args.iter().map(|arg| arg.len()).sum();
+        let mut size = given;
         if spec.rewrites_values() && !expires_at_once(command) {
             let sources = keys_of(command).filter(|(_, is_target)| !is_target);
             size += sources.map(|(key, _)| self.rewritten_size(spec, key)).sum::<usize>();
         }
-        if size >= TRACKED_SIZE_MIN {
-            let targets = || keys_of(command).filter(|(_, is_target)| *is_target);
-            let each = size / targets().count().max(1);
-            for (key, _) in targets() {
-                let whole = self.size_of(key).whole.max(each);
-                self.changed.insert(key, LoggedSize { whole, with_ttl: whole });
-            }
+        if size < TRACKED_SIZE_MIN {
+            self.untracked += given;
+            return size;
+        }
+        let targets = keys_of(command).filter(|(_, is_target)| *is_target).count();
+        for (key, is_target) in keys_of(command) {
+            // A key may keep what it has, as in RPUSH, and a source may take the arguments.
+            let whole = self.size_of(key).whole + if is_target { size / targets } else { given };
+            let with_ttl = if is_target { whole } else { self.size_of(key).with_ttl };
+            self.changed
+                .insert(key, LoggedSize { whole: whole.min(PEER_FRAME_SIZE_MAX), with_ttl });
         }
         size
     }

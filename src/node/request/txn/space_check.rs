@@ -1,5 +1,7 @@
 //! Lets a shard check its disk when it locks, since it cannot refuse a request that is decided.
-//! Shards share disks, so each adds its estimate to that of the earlier ones.
+//! Shards share disks, so each adds its estimate to that of the earlier ones. The leaders of other shards
+//! may decide large requests at the same time, so a part gets only its shard's share of the free space.
+//! If other writes take that meanwhile, the decided part waits, and the shard serves its other keys.
 //!
 //! It is the last step of a part, and not a command, so 0.2.0 skips it.
 //!
@@ -7,11 +9,19 @@
 //!  claimed v │ has copies u8 │ { arguments v │ argument s … } …    (v = varint, s = length and bytes)
 //! ```
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::table::lookup_internal;
+use kvorum_command::txn::TxnStep;
+use kvorum_storage::store::disk_space::UNCHECKED_SIZE_MAX;
 use kvorum_storage::store::txn::TxnGuard;
 
 use super::size_bound::size_bound;
+use super::undo::exceeds_maxdisk;
+use super::{SIZE_MAX, no_space_error};
+use crate::engine::{Engine, WriteError};
 
 /// What a shard will be asked to log.
 #[derive(PartialEq, Eq, Debug)]
@@ -45,16 +55,44 @@ impl<'a> SpaceCheck<'a> {
         Ok(SpaceCheck { claimed, has_copies, commands })
     }
 
-    /// The bytes that are claimed with this shard's, if its disk has space for them.
-    pub(super) fn claim(&self, txn: &mut TxnGuard<'_>, script_size_max: usize) -> Option<u32> {
-        let commands = self.commands.iter().filter_map(|args| {
-            let spec = lookup_internal(args).ok()?;
-            (args.len() >= spec.arity.unsigned_abs() as usize).then_some((spec, &args[..]))
-        });
-        let own = size_bound(txn, commands, script_size_max) * (1 + usize::from(self.has_copies));
-        let claimed = self.claimed.saturating_add(own as u32);
-        txn.has_space_for(claimed as usize).then_some(claimed)
+    /// The bytes that are claimed with this shard's, if its disk has space for them. Otherwise why not.
+    pub(super) fn claim(&self, txn: &mut TxnGuard<'_>, engine: &Engine) -> Result<u32, String> {
+        let commands = || self.commands.iter().map(Vec::as_slice);
+        let (known, maxdisk) = (bound_of(txn, &mut commands(), 0), engine.data_limits().disk);
+        if exceeds_maxdisk(known, maxdisk) {
+            return Err(format!("{EXEC_ABORT_PREFIX}{}", WriteError::DiskLimit));
+        }
+        let groups = engine.groups_on_disk.load(Relaxed);
+        if known > UNCHECKED_SIZE_MAX && !txn.has_space_for(known * groups) {
+            return Err(no_space_error());
+        }
+        let own = bound_of(txn, &mut commands(), engine.script_memory_limit(SIZE_MAX));
+        let claimed =
+            self.claimed.saturating_add((own * (1 + usize::from(self.has_copies))) as u32);
+        txn.has_space_for(claimed as usize).then_some(claimed).ok_or_else(no_space_error)
     }
+}
+
+fn bound_of<'a>(
+    txn: &TxnGuard<'_>,
+    commands: &mut dyn Iterator<Item = &'a [&'a [u8]]>,
+    script_size_max: usize,
+) -> usize {
+    let commands = commands.filter_map(|args| {
+        let spec = lookup_internal(args).ok()?;
+        (args.len() >= spec.arity.unsigned_abs() as usize).then_some((spec, args))
+    });
+    size_bound(txn, commands, script_size_max)
+}
+
+/// Whether the disk can take the commands of a decided part now, apart from its scripts.
+pub(super) fn has_space_to_run(txn: &mut TxnGuard<'_>, steps: &[TxnStep<'_>]) -> bool {
+    let mut commands = steps.iter().filter_map(|step| match *step {
+        TxnStep::Command(args) => Some(args),
+        TxnStep::Replied(_) => None,
+    });
+    let size = bound_of(txn, &mut commands, 0);
+    txn.has_space_for(size)
 }
 
 #[cfg(test)]
