@@ -402,7 +402,7 @@ fn write_memory(server: &Server, text: &mut InfoWriter) {
     text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);
     let clients = server.clients.all();
     text.field("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
-    text.size("used_memory_lua", kvorum_script::engine::total_memory() as u64);
+    text.size("used_memory_lua", process::lua_memory());
     text.field("number_of_cached_scripts", server.node.executor.local.scripting.scripts.count());
     text.field("mem_allocator", "jemalloc");
     text.field("keys_on_disk", memory.keys_on_disk);

@@ -1,8 +1,8 @@
-//! Process and machine statistics from `/proc`.
+//! Process and machine statistics, most of them from `/proc`.
 //!
 //! Anything that cannot be read is 0 or `unknown`: a request does not fail over a statistic.
 
-use kvorum_runtime::host;
+use kvorum_runtime::{host, if_simulated};
 
 /// Clock ticks per second in `/proc/self/stat`. Linux guarantees this rate to programs, whatever
 /// its internal one is.
@@ -27,6 +27,12 @@ pub(crate) fn resident() -> u64 {
 /// The peak of [`resident`].
 pub(crate) fn resident_peak() -> u64 {
     kilobytes("self/status", "VmHWM")
+}
+
+/// The bytes of all Lua states. They depend on addresses, which a simulation does not repeat.
+pub(crate) fn lua_memory() -> u64 {
+    if_simulated!(0);
+    kvorum_script::engine::total_memory() as u64
 }
 
 /// The machine's total memory, in bytes.

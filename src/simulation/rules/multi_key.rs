@@ -436,11 +436,7 @@ fn entries_received(node: &mut Client) -> usize {
 }
 
 fn await_entries(node: &mut Client) {
-    await_more_entries(node, 0);
-}
-
-fn await_more_entries(node: &mut Client, before: usize) {
-    until("the node has some entries", WITHIN, || match entries_received(node) - before {
+    until("the node has some entries", WITHIN, || match entries_received(node) {
         count @ ..=4 => Err(count.to_string()),
         _ => Ok(()),
     });
@@ -638,10 +634,17 @@ fn interrupt_remote_repair(cluster: &Cluster, [source, behind]: [[usize; 3]; 2],
         run(cluster, source[0], "MSET a 1 b 1");
     }
     let mut watcher = cluster.client(behind[0]);
-    let before = entries_received(&mut watcher);
+    let mut stored = || -> usize {
+        watcher.info("memory", "used_memory_dataset").expect("INFO").parse().unwrap()
+    };
+    let enough = stored() + 4 * long_value().len();
     source.into_iter().for_each(|node| cluster.throttle(node, SLOW_RATE / 2));
     cluster.heal();
-    await_more_entries(&mut watcher, before);
+    // A count of entries would include those of exchanges that bring nothing new.
+    until("the node has some new values", WITHIN, || match stored() {
+        size if size < enough => Err(size.to_string()),
+        _ => Ok(()),
+    });
     cluster.partition(&source, &behind);
     source.into_iter().for_each(|node| cluster.throttle(node, 0));
     settle();
