@@ -88,35 +88,56 @@ pub struct OwnProgress {
     pub others_needed: usize,
 }
 
-/// The reports on the current link to a peer.
-#[derive(Clone, Debug, Default)]
+/// One vnode's reports on the current link to a peer.
+#[derive(Clone, Copy, Debug, Default)]
 struct LinkReports {
-    outgoing: BTreeMap<VnodeId, VnodeProgress>,
-    confirmed: BTreeMap<VnodeId, VnodeProgress>,
+    outgoing: VnodeProgress,
+    confirmed: Option<VnodeProgress>,
     /// Received, but some of the writes may still be missing.
-    unconfirmed: BTreeMap<VnodeId, (Actor, VnodeProgress)>,
+    unconfirmed: Option<(Actor, VnodeProgress)>,
+}
+
+/// A map of a few entries. Every vnode is visited ten times a second, on a serving thread.
+type FewEntries<K, V> = SmallVec<[(K, V); 2]>;
+
+fn entry_of<K: PartialEq, V: Default>(entries: &mut FewEntries<K, V>, key: K) -> &mut V {
+    let index = entries.iter().position(|(other, _)| *other == key).unwrap_or_else(|| {
+        entries.push((key, V::default()));
+        entries.len() - 1
+    });
+    &mut entries[index].1
+}
+
+#[derive(Clone, Debug, Default)]
+struct VnodeReports {
+    links: FewEntries<NodeId, LinkReports>,
+    known: FewEntries<Actor, Hlc>,
 }
 
 /// How far this replica has the writes of each author, by vnode.
 #[derive(Clone, Debug, Default)]
 pub struct AuthorProgress {
-    links: BTreeMap<NodeId, LinkReports>,
-    known: BTreeMap<(VnodeId, Actor), Hlc>,
+    vnodes: Vec<VnodeReports>,
 }
 
 impl AuthorProgress {
+    fn reports_of(&mut self, vnode: VnodeId) -> &mut VnodeReports {
+        if self.vnodes.len() <= vnode.index() {
+            self.vnodes.resize_with(vnode.index() + 1, VnodeReports::default);
+        }
+        &mut self.vnodes[vnode.index()]
+    }
+
     /// There is a new link to `peer`, which may have lost the writes that it reported earlier.
     pub fn on_link_up(&mut self, peer: NodeId) {
-        self.links.remove(&peer);
+        self.vnodes.iter_mut().for_each(|it| it.links.retain(|(other, _)| *other != peer));
     }
 
     /// This node may have lost data of `vnode`, or starts a new copy of it.
     pub fn reset_vnode(&mut self, vnode: VnodeId) {
-        self.known.retain(|(other, _), _| *other != vnode);
-        for link in self.links.values_mut() {
-            link.confirmed.remove(&vnode);
-            link.unconfirmed.remove(&vnode);
-        }
+        let VnodeReports { links, known } = self.reports_of(vnode);
+        known.clear();
+        links.iter_mut().for_each(|(_, link)| (link.confirmed, link.unconfirmed) = (None, None));
     }
 
     /// Records the progress of this node's `actor`. Returns the reports to send.
@@ -128,19 +149,19 @@ impl AuthorProgress {
         let mut reports = BTreeMap::new();
         for own in vnodes {
             let OwnProgress { vnode, sent, in_step, remote_in_step, others_needed, .. } = own;
-            let received_by = |peer| Some(self.links.get(peer)?.confirmed.get(&vnode)?.received);
+            let VnodeReports { links, known } = self.reports_of(vnode);
+            let received_by = |&peer| Some(entry_of(links, peer).confirmed?.received);
             let mut copies: SmallVec<[Hlc; 5]> =
                 in_step.iter().filter_map(received_by).chain([sent]).collect();
             copies.sort_unstable_by(|a, b| b.cmp(a));
-            let known = self.known.entry((vnode, actor)).or_default();
+            let known = entry_of(known, actor);
             *known = copies.get(others_needed).map_or(*known, |&hlc| hlc.min(sent).max(*known));
-            for peer in in_step.into_iter().chain(remote_in_step) {
-                let link = self.links.entry(peer).or_default();
-                let confirmed = link.confirmed.get(&vnode);
-                let confirmed = confirmed.filter(|_| !own.lacks_deletes_of.contains(&peer));
+            for &peer in in_step.iter().chain(&remote_in_step) {
+                let link = entry_of(links, peer);
+                let confirmed = link.confirmed.filter(|_| !own.lacks_deletes_of.contains(&peer));
                 let received = confirmed.map_or(Hlc::ZERO, |theirs| theirs.sent);
                 let progress = VnodeProgress { sent, replicated: sent.min(*known), received };
-                if link.outgoing.insert(vnode, progress).unwrap_or_default() != progress {
+                if std::mem::replace(&mut link.outgoing, progress) != progress {
                     let empty = ProgressReport { actor, vnodes: Vec::new() };
                     reports.entry(peer).or_insert(empty).vnodes.push((vnode, progress));
                 }
@@ -151,32 +172,31 @@ impl AuthorProgress {
 
     /// Handles a report from `peer`.
     pub fn on_report(&mut self, peer: NodeId, report: &ProgressReport) {
-        if report.actor.belongs_to(peer) {
-            let all = report.vnodes.iter().map(|&(vnode, theirs)| (vnode, (report.actor, theirs)));
-            self.links.entry(peer).or_default().unconfirmed.extend(all);
+        for &(vnode, theirs) in report.vnodes.iter().filter(|_| report.actor.belongs_to(peer)) {
+            entry_of(&mut self.reports_of(vnode).links, peer).unconfirmed =
+                Some((report.actor, theirs));
         }
     }
 
     /// Accepts the received reports for each vnode and peer that `is_in_step`. All received writes
     /// must have been merged.
     pub fn confirm(&mut self, is_in_step: impl Fn(VnodeId, NodeId) -> bool) {
-        for (&peer, link) in &mut self.links {
-            link.unconfirmed.retain(|&vnode, &mut (actor, theirs)| {
-                let is_confirmed = is_in_step(vnode, peer);
-                if is_confirmed {
-                    let known = self.known.entry((vnode, actor)).or_default();
+        for (VnodeReports { links, known }, vnode) in self.vnodes.iter_mut().zip(0..=u16::MAX) {
+            for (peer, link) in links {
+                let confirmed = link.unconfirmed.take_if(|_| is_in_step(VnodeId(vnode), *peer));
+                if let Some((actor, theirs)) = confirmed {
+                    let known = entry_of(known, actor);
                     *known = theirs.replicated.max(*known);
-                    link.confirmed.insert(vnode, theirs);
+                    link.confirmed = Some(theirs);
                 }
-                !is_confirmed
-            });
+            }
         }
     }
 
     /// The author watermarks that `vnode` may have.
     pub fn watermark(&self, vnode: VnodeId) -> Watermark {
-        let known = self.known.range((vnode, Actor(0))..=(vnode, Actor(u32::MAX)));
-        Watermark::new(Hlc::ZERO, known.map(|(&(_, actor), &hlc)| Dot::new(hlc, actor)))
+        let known = self.vnodes.get(vnode.index()).into_iter().flat_map(|it| &it.known);
+        Watermark::new(Hlc::ZERO, known.map(|&(actor, hlc)| Dot::new(hlc, actor)))
     }
 }
 

@@ -3,6 +3,8 @@
 
 use crate::author_progress::OwnProgress;
 use crate::recovery::LossExtent;
+use smallvec::SmallVec;
+
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::Hlc;
 use kvorum_causality::watermark::Watermark;
@@ -12,16 +14,25 @@ use super::{Effect, PeerSync, PendingSync, StreamState, SyncSeq};
 impl PendingSync {
     /// What this node may report of `vnode`, whose writes up to `sent` are in the streams.
     pub fn own_progress(&self, vnode: VnodeId, sent: Hlc) -> OwnProgress {
-        let is_in_step = |peer: &NodeId| self.is_in_step(vnode, *peer);
-        let lacks_deletes = |peer: &NodeId| !self.has_deletes_of(vnode, *peer);
-        OwnProgress {
+        let mut own = OwnProgress {
             vnode,
             sent: if self.has_own_writes(vnode) { sent } else { Hlc::ZERO },
-            in_step: self.local_replicas(vnode).filter(is_in_step).collect(),
-            lacks_deletes_of: self.local_replicas(vnode).filter(lacks_deletes).collect(),
-            remote_in_step: self.remote_replicas(vnode).filter(is_in_step).collect(),
+            in_step: SmallVec::new(),
+            lacks_deletes_of: SmallVec::new(),
+            remote_in_step: SmallVec::new(),
             others_needed: self.others_in_write_quorum(vnode),
+        };
+        let is_serving = self.is_serving(vnode);
+        for &peer in self.other_replicas.get(&vnode).into_iter().flatten() {
+            let is_remote = self.quorums.remote.contains(vnode, peer);
+            if is_serving && self.is_stream_sufficient(vnode, peer) {
+                if is_remote { &mut own.remote_in_step } else { &mut own.in_step }.push(peer);
+            }
+            if !is_remote && !self.has_deletes_of(vnode, peer) {
+                own.lacks_deletes_of.push(peer);
+            }
         }
+        own
     }
 
     /// Whether the linked peers suffice for this node's own watermark to rise in any vnode.
@@ -53,7 +64,11 @@ impl PendingSync {
     pub fn is_in_step(&self, vnode: VnodeId, peer: NodeId) -> bool {
         self.is_serving(vnode)
             && self.other_replicas[&vnode].contains(&peer)
-            && !self.wal_unwritable
+            && self.is_stream_sufficient(vnode, peer)
+    }
+
+    fn is_stream_sufficient(&self, vnode: VnodeId, peer: NodeId) -> bool {
+        !self.wal_unwritable
             && self.peers.get(&peer).is_some_and(|state| {
                 state.stream == StreamState::CaughtUp
                     && !state.pending.contains_key(&vnode)
