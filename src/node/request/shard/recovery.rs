@@ -85,7 +85,16 @@ impl Executor {
         };
         let leader = group.serving_scheduler().filter(is_loaded);
         let Some(txns) = leader.and_then(|it| it.local.txns().cloned()) else { return };
-        let is_gone = |id: TxnId| self.replication.run_of(id.node) != Some(id.run);
+        // A node without a link may be about to connect, for example to this one after a restart.
+        let is_dead = |node| {
+            self.cluster.routes.index(node).is_none_or(|peer| {
+                self.cluster.has_declared_dead(peer) && self.cluster.is_contacted(peer)
+            })
+        };
+        let is_gone = |id: TxnId| match self.replication.run_of(id.node) {
+            Some(run) => run != id.run,
+            None => is_dead(id.node),
+        };
         let patience_ms = self.patience().as_millis() as u64;
         for overdue in txns.update(|table| table.take_overdue(now, patience_ms, is_gone)) {
             let OverdueTxn { id, lock } = overdue;
