@@ -2,6 +2,7 @@
 
 import contextlib
 import multiprocessing
+import os
 import re
 import shlex
 import subprocess
@@ -32,6 +33,30 @@ def spawn(program: str, arguments: str) -> Iterator["subprocess.Popen[str]"]:
             yield process
         finally:
             process.terminate()
+
+
+@contextlib.contextmanager
+def pinned(servers: Servers) -> Iterator[None]:
+    """Gives generators the last core, and the servers the others.
+
+    A server that woke on the core of a spinning generator would wait for the scheduler's tick.
+    """
+    cores = os.sched_getaffinity(0)
+    if len(cores) < 2:
+        raise RuntimeError("latencies need two cores")
+
+    def pin(own: set[int], theirs: set[int]) -> None:
+        os.sched_setaffinity(0, own)
+        for process in servers.processes:
+            for thread in Path(f"/proc/{process.pid}/task").iterdir():
+                with contextlib.suppress(ProcessLookupError):
+                    os.sched_setaffinity(int(thread.name), theirs)
+
+    pin({max(cores)}, cores - {max(cores)})
+    try:
+        yield
+    finally:
+        pin(cores, cores)
 
 
 def run(servers: Servers, program: str, arguments: str, ticker: Ticker | None = None) -> str:

@@ -1,6 +1,6 @@
 """Replicated writes and reads on three nodes."""
 
-from bench.generators import CLIENTS, KEYS, benchmark, run_counted
+from bench.generators import CLIENTS, KEYS, benchmark, pinned, run_counted
 from bench.measure import PER_CPU, PER_SECOND, Comparison, Rows, Sample
 from bench.options import Options
 from bench.replay import KEY, VALUE, Load, beside_valkey, replay
@@ -51,7 +51,8 @@ def latency(options: Options) -> Rows:
         servers.place_clients(role)
         requests = round(rate * options.duration(10, 2))
         arguments = f"{servers.port} 64 {rate} {requests} {int(isinstance(servers, Redis))}"
-        _, output = run_counted(servers, options.programs["steady_load"], arguments, requests)
+        with pinned(servers):
+            _, output = run_counted(servers, options.programs["steady_load"], arguments, requests)
         _, p50, p99, p999 = map(float, output.split())
         return {"p50, µs": p50, "p99, µs": p99, "p99.9, µs": p999}
 
