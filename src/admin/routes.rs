@@ -37,7 +37,7 @@ pub(super) async fn respond(
 async fn route(admin: &AdminPort, api: &CommandApi, request: Request<Incoming>) -> HttpResponse {
     let path = request.uri().path();
     // Load balancers send any name, and a probe reveals nothing.
-    let is_probe = matches!(path, "/healthz" | "/readyz");
+    let is_probe = matches!(path, "/healthz" | "/readyz" | "/readyz/coordinator");
     let host = request.headers().get(HOST);
     if !is_probe && !host.is_some_and(|host| admin.hosts.allows(host.as_bytes())) {
         return with_line(StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST);
@@ -58,7 +58,8 @@ async fn route(admin: &AdminPort, api: &CommandApi, request: Request<Incoming>) 
     }
     match path {
         "/healthz" => with_line(StatusCode::OK, "alive"),
-        "/readyz" => readiness(admin.phase()).await,
+        "/readyz" => readiness(admin.phase(), Readiness::of).await,
+        "/readyz/coordinator" => readiness(admin.phase(), Readiness::of_coordinator).await,
         "/metrics" => metrics(admin.phase()).await,
         _ => match assets::find(path) {
             Some((media_type, text)) => with_body(StatusCode::OK, media_type, text),
@@ -89,12 +90,13 @@ async fn report_on<T: Send + 'static>(server: &Arc<Server>, report: fn(&Server) 
 }
 
 /// As KV.READY does, it withholds the details from a client that has not logged in.
-async fn readiness(phase: NodePhase) -> HttpResponse {
+async fn readiness(phase: NodePhase, probe: fn(&Server) -> Readiness) -> HttpResponse {
     let why = match &phase {
         NodePhase::Starting(_) => Some("starting, or waiting to join a cluster"),
-        NodePhase::Running(server) => match report_on(server, Readiness::of).await {
+        NodePhase::Running(server) => match report_on(server, probe).await {
             Some(Readiness::Ready) => None,
             Some(Readiness::Loading) => Some("loading its data"),
+            Some(Readiness::Forwarding) => Some("another node coordinates"),
             Some(Readiness::NotReady) | None => Some("kvorum health --ready gives the reason"),
         },
         NodePhase::Stopping => Some("shutting down"),

@@ -23,8 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Failed polls in a row that `--watch` tolerates: nodes restart, and may be busy.
 const FAILED_POLLS_MAX: u32 = 60;
 
-/// For `init` the node asks each host of its `--join`, whose names may be slow to resolve.
-const INIT_TIME_MAX: Duration = Duration::from_secs(120);
+/// For `init` the node asks each host of its `--join`, whose names may be slow to resolve. A
+/// `failover` waits for the successor.
+const SLOW_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Width of the progress bar, in characters.
 const BAR_WIDTH: usize = 40;
@@ -56,6 +57,10 @@ const ABANDON_HELP: &str = "A membership change needs a majority of the voters (
 Without --forever it only shows what would remain. Name all unreachable members, and run it against a node that is up. It is rejected if a voter majority or a named member is reachable, or if other members are unreachable too.
 
 Data loss: writes that only the lost members had are gone, as are keys whose replicas were all on them. If they are only behind a network partition, they keep running until they reach the others, and the writes that they accepted meanwhile are then lost. So stop them first, wherever they may still run. A node that returns is rejected: let it join again with an empty data directory and a new --node-id.";
+
+const FAILOVER_HELP: &str = "Requests wait for a moment, none fails, and connections stay open. The coordinators take turns by ID. Each keeps its role across restarts, until the next failover or change of the members.
+
+In layout spread every node coordinates a share, and hands it over when it is stopped.";
 
 const MERGE_HELP: &str = "A node whose data directory shares no history with the others stays apart: the directory may be of a test cluster with the same name and secret. If it is this cluster's, because all nodes have run without their volumes, this command lets the node link.
 
@@ -114,6 +119,11 @@ pub(crate) fn cluster_command() -> Command {
                 .about("Merge the data of a node whose directory shares no history with the others")
                 .after_help(MERGE_HELP)
                 .arg(changes().num_args(1).value_name("NODE").help("That node, such as n3")),
+        )
+        .subcommand(
+            Command::new("failover")
+                .about("Move the coordinator or leader to another replica")
+                .after_help(FAILOVER_HELP),
         )
         .subcommand(recover_command())
         .subcommand(
@@ -228,7 +238,8 @@ fn with_problems(text: String, problems: &ProblemList, flags: &ArgMatches) -> St
 
 /// Sends a request, and formats its reply.
 fn call(host: &str, port: u16, words: &[&str]) -> io::Result<String> {
-    let longer = if words[1].eq_ignore_ascii_case("init") { INIT_TIME_MAX } else { Duration::ZERO };
+    let longer =
+        if matches!(words[1], "init" | "failover") { SLOW_TIME_MAX } else { Duration::ZERO };
     format_reply(&call_with_retry((host, port), words, longer)?)
 }
 

@@ -251,10 +251,10 @@ impl PreJoinServer {
                     None => out.error("WRONGPASS invalid password"),
                 }
             }
-            [name] if is_keyword(name, "kv.ready") && user.is_none() => {
+            [name, ..] if is_keyword(name, "kv.ready") && user.is_none() => {
                 out.error("NOTREADY authenticate to see the reason")
             }
-            [name] if is_keyword(name, "kv.ready") && is_opening => out.error(STALLED_ERROR),
+            [name, ..] if is_keyword(name, "kv.ready") && is_opening => out.error(STALLED_ERROR),
             _ if is_opening => out.error(LOADING_ERROR),
             _ if user.is_none() => out.error("NOAUTH Authentication required."),
             [name, what] if is_keyword(name, "kv.cluster") && is_keyword(what, "init") => {

@@ -31,6 +31,7 @@ use kvorum_peer::stream::BacklogLimits;
 use kvorum_ring::layout;
 use kvorum_ring::topology::Topology;
 use kvorum_ring::topology::groups::GroupId;
+use kvorum_runtime::busy_period;
 use kvorum_runtime::host::StopSignals;
 use kvorum_runtime::task::{TaskSet, TaskThread, spawn, spawn_blocking};
 use kvorum_runtime::thread;
@@ -91,7 +92,10 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
         .worker_threads(settings.threads)
         .event_interval(POLLS_BEFORE_EVENTS)
         .on_thread_start(linger::init_thread)
-        .on_thread_park(linger::before_sleep)
+        .on_thread_park(|| {
+            busy_period::end();
+            linger::before_sleep();
+        })
         .thread_name("kvorum")
         .thread_stack_size(STACK_SIZE)
         .enable_all()

@@ -14,7 +14,7 @@
 //!
 //! Invariants:
 //! - Among the waiters for one kind of value, or of one consumer group, at one key, only the first
-//!   runs, so none overtakes another. Plain readers of a stream take nothing away, and run together.
+//!   runs again, so none overtakes another. Plain readers of a stream take nothing away, and run together.
 //!   An idle entry goes to the first of the consumers that claim soonest.
 //! - Waiters are indexed by what they wait for, so a change visits none that it cannot serve.
 //! - No wakeup is lost. A waiter that is running when a key changes learns of it on return, and a
@@ -131,6 +131,8 @@ struct BlockedWaiter<T> {
 #[derive(Debug, Default)]
 struct KeyWaiters {
     count: usize,
+    /// How many of them are in their first run.
+    first_runs: usize,
     /// The number of the key's last change.
     changed_at: u64,
     /// By the discriminant of the kind.
@@ -229,6 +231,12 @@ impl<T> BlockedQueue<T> {
         self.queues.contains_key(key)
     }
 
+    /// Whether a new request must queue behind the waiters of `key`. It need not if they are all in
+    /// their first run: the key may have an element for each.
+    pub fn has_earlier_waiters(&self, key: &[u8]) -> bool {
+        self.queues.get(key).is_some_and(|queue| queue.count > queue.first_runs)
+    }
+
     /// Appends a waiter to the queues of all its keys, as already running if `is_running`.
     pub fn enqueue(
         &mut self,
@@ -241,6 +249,7 @@ impl<T> BlockedQueue<T> {
         for (key, condition) in &conditions {
             let queue = self.queues.entry(key.clone()).or_default();
             queue.count += 1;
+            queue.first_runs += usize::from(is_running);
             queue.insert(condition, id, is_running);
         }
         let state = match is_running {
@@ -311,6 +320,7 @@ impl<T> BlockedQueue<T> {
                 for (key, condition) in &waiter.conditions {
                     let queue = queue_of(&mut self.queues, key);
                     queue.insert(condition, id, false);
+                    queue.first_runs -= usize::from(since.is_none());
                     has_changed |= Some(queue.changed_at) > since;
                 }
                 if !has_changed {
@@ -326,12 +336,14 @@ impl<T> BlockedQueue<T> {
 
     /// Removes a waiter that was served or whose run failed.
     pub fn remove(&mut self, id: WaiterId) -> Option<RemovedWaiter<T>> {
-        let BlockedWaiter { conditions, payload, .. } = self.waiters.remove(&id)?;
+        let BlockedWaiter { conditions, state, payload } = self.waiters.remove(&id)?;
+        let is_first_run = matches!(state, WaiterState::Running { since: None, .. });
         let mut keys = Vec::new();
         for (key, condition) in conditions {
             let queue = queue_of(&mut self.queues, &key);
             queue.remove(&condition, id);
             queue.count -= 1;
+            queue.first_runs -= usize::from(is_first_run);
             match queue.count {
                 0 => _ = self.queues.remove(&key),
                 _ => keys.push(key),

@@ -27,6 +27,7 @@ pub mod sloppy_quorum;
 mod state_machine;
 pub mod tally;
 pub mod write;
+pub mod write_targets;
 
 #[cfg(test)]
 mod tests;

@@ -194,6 +194,10 @@ impl ReplicaSetBuilder<'_> {
             let rest = lists_of(placement).0.iter().filter(|node| !common.contains(node));
             common.extend(rest.copied().collect::<Vec<_>>());
         }
+        let preferred = self.topology.preferred_coordinator();
+        if let Some(at) = common.iter().position(|&node| Some(node) == preferred) {
+            common[..=at].rotate_right(1);
+        }
         common
     }
 

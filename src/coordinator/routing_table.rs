@@ -808,7 +808,7 @@ impl RoutingTable {
 
     /// The `count` other replicas that should get a write to `vnode` first; all of them while any
     /// vnode is moving.
-    pub fn first_write_targets(&self, vnode: VnodeId, count: usize) -> ReplicaList {
+    pub(crate) fn first_write_targets(&self, vnode: VnodeId, count: usize) -> ReplicaList {
         let mut others = self.other_replica_indexes(vnode);
         if !self.is_moving() {
             others.truncate(count);

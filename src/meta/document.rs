@@ -185,12 +185,31 @@ impl TopologyDocument {
             .map_or(0, |change| change.from.regions.capacity(0, &change.from.members));
         let contract = self.contract.capped(count.max(regions.capacity(0, &members)));
         let layout = change.as_ref().map_or(self.topology.layout(), |change| change.to.layout);
+        // A change plans the order of the coordinators again.
+        let preferred = self.topology.preferred_coordinator().filter(|_| change.is_none());
         let topology = self
             .topology
             .next_version(members, contract, placements)?
             .with_layout(layout)
+            .with_preferred_coordinator(preferred)
             .with_regions(regions.clone());
         Ok(TopologyDocument { topology, contract: self.contract, change })
+    }
+
+    /// The next version, in which `node` coordinates the main ring while it is up.
+    ///
+    /// # Errors
+    /// The reason, for the operator.
+    pub(crate) fn preferring(&self, node: NodeId) -> Result<TopologyDocument, String> {
+        if self.change.is_some() {
+            return Err("a change of the members is in progress, nothing was done".to_owned());
+        }
+        if !self.topology.replicas(VnodeId(0)).contains(&node) {
+            return Err(format!("TRYAGAIN {node} is no replica any more, nothing was done"));
+        }
+        let next = self.next_version(None, self.placements()).map_err(|why| why.to_string())?;
+        let topology = next.topology.with_preferred_coordinator(Some(node));
+        Ok(TopologyDocument { topology, ..next })
     }
 
     /// Aborts the running change or prefix move. Aborting a rollback resumes the original change.
@@ -316,6 +335,22 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn preferred_coordinator_has_its_layout_and_lasts_until_a_change() {
+        let (plain, preferring) = (initial(3), initial(3).preferring(NodeId(2)).unwrap());
+        let next = plain.next_version(None, plain.placements()).unwrap();
+        let bytes = [&[1, 8, 2, 0], &next.to_bytes()[1..]].concat();
+        assert_eq!(preferring.to_bytes(), bytes);
+        assert_eq!(TopologyDocument::decode(&bytes).as_ref(), Ok(&preferring));
+        let change = plan(&preferring, &[TopologyOp::Weight(NodeId(3), 2)]).unwrap();
+        for (change, expected) in [(None, Some(NodeId(2))), (Some(change), None)] {
+            let next = preferring.next_version(change, preferring.placements()).unwrap();
+            assert_eq!(next.topology.preferred_coordinator(), expected);
+            assert_eq!(next.preferring(NodeId(1)).is_ok(), expected.is_some());
+        }
+        assert!(plain.preferring(NodeId(4)).is_err());
     }
 
     #[test]

@@ -760,6 +760,7 @@ impl MetaGroup {
             MetaRequest::Abort => {
                 self.base_document().aborted().ok_or_else(|| "no change is in progress".to_owned())
             }
+            MetaRequest::Prefer(node) => self.base_document().preferring(*node),
             MetaRequest::Create(prefix, contract, layout) => {
                 possible(self.base_document().with_keyspace(prefix, *contract, *layout))
             }

@@ -21,7 +21,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_base::eviction_policy::EvictionPolicy;
-use kvorum_base::id::VnodeId;
+use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_raft::log::{LogId, LogIndex, RaftLog, Term};
 use kvorum_raft::message::{Message, decode_number};
@@ -64,6 +64,8 @@ pub enum MetaRequest {
     SetUsers(UserDocument),
     /// The same, given as the difference from the newest one.
     ChangeUsers(UserDelta),
+    /// Makes this replica the coordinator of the main ring.
+    Prefer(NodeId),
 }
 
 /// The epoch at which a request took effect, or the reason why it failed.
@@ -102,6 +104,10 @@ impl MetaRequest {
                 ops.iter().for_each(|op| op.encode(out));
             }
             MetaRequest::Abort => out.put_u8(2),
+            MetaRequest::Prefer(node) => {
+                out.put_u8(11);
+                out.put_u16(node.0);
+            }
             MetaRequest::Create(prefix, contract, layout) => {
                 out.put_u8(match layout {
                     None => 3,
@@ -171,6 +177,7 @@ impl MetaRequest {
                 decode_layout(at)?.ok_or(WireError::Malformed("layout"))?,
                 ScopeOptions::decode(at)?,
             )),
+            11 => Ok(MetaRequest::Prefer(NodeId(at.u16()?))),
             _ => Err(WireError::Malformed("metadata request")),
         }
     }
@@ -336,6 +343,7 @@ mod tests {
             MetaMessage::Report(report),
             MetaMessage::Request(7, MetaRequest::Commit(ops)),
             MetaMessage::Request(8, MetaRequest::Abort),
+            MetaMessage::Request(8, MetaRequest::Prefer(NodeId(2))),
             MetaMessage::Layout(true),
             MetaMessage::Request(9, MetaRequest::Create(b"q:".to_vec(), Contract::default(), None)),
             MetaMessage::Request(

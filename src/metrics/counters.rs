@@ -233,6 +233,8 @@ metrics! {
     Quorum {
         ShardedCounter forwarded: "Commands forwarded to another coordinator.",
         ShardedCounter forwarded_here: "Commands run here for another node's client.",
+        ShardedCounter chained: "Requests that were forwarded behind others that they depend on.",
+        Counter chained_returned: "Requests of such a pipeline that had to wait after all.",
         ShardedCounter early_replies: "Forwarded writes that were answered in one round trip.",
         Counter cross_shard_requests: "Requests of this node's clients with keys in several shards.",
         ShardedCounter quorum_reads: "Reads that asked other replicas.",

@@ -422,6 +422,9 @@ impl Node {
                 self.topology.execute_linear(request, out, place)
             }
             ExecKind::Admin(what) => self.repair.execute(batch, request, what, out, place),
+            _ if batch.chain.is_following() => {
+                self.executor.router.execute_follower(batch, request, &mut { place })
+            }
             _ => self.executor.router.execute(batch, request, out, &mut { place }),
         };
         if !batch.slow.is_empty() {

@@ -29,13 +29,11 @@ use kvorum_peer::outbox::Outbox;
 use kvorum_peer::state::DownReason;
 use kvorum_peer::stream_receiver::PendingSeqs;
 use kvorum_raft::log::Term;
-use kvorum_resp::reply::Reply;
-use kvorum_resp::scanner::RequestScanner;
 use kvorum_ring::topology::MEMBERS_MAX;
 use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{block_in_place, spawn};
-use kvorum_runtime::{debug, error};
+use kvorum_runtime::{busy_period, debug, error};
 use kvorum_value::record;
 use kvorum_value::state_part::{PartAssembly, StatePart};
 
@@ -43,12 +41,12 @@ use super::Node;
 use super::cluster::capabilities::Capability;
 use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
-use super::common::batch::{Batch, REUSED_SIZE_MAX};
+use super::common::batch::Batch;
 use super::engine::data_loss::LogOutage;
 use super::read_reports::record_report;
 use super::repair::check_reply::IncomingCheck;
 use super::replication::pending_rpc::PendingRpc;
-use super::request::forward::{IncomingForward, peek_key};
+use super::request::forward::{ForwardReader, IncomingForward, peek_key};
 use super::request::replica::dependent_record::SharedWaitingRecords;
 use super::request::replica::large_record::PartialRecord;
 use super::request::replica::merge::MergeResult;
@@ -66,10 +64,7 @@ pub(super) struct NodePeerHandler {
 #[derive(Debug)]
 struct LinkReader {
     batch: Batch,
-    /// Of the requests that the peer has forwarded in this prefetch window.
-    permits: Permits,
-    scanner: RequestScanner,
-    reply: Reply,
+    forwards: ForwardReader,
     /// The outage of the WAL during which the link came up. Its handshake has then announced that
     /// this node is not quorum-eligible.
     announced_outage: Option<LogOutage>,
@@ -93,9 +88,7 @@ impl LinkReader {
     /// Call between two messages.
     fn free_large_buffers(&mut self) {
         self.batch.records.free_if_large();
-        if self.reply.bytes.capacity() > REUSED_SIZE_MAX {
-            self.reply = Reply::default();
-        }
+        self.forwards.free_large_buffers();
     }
 }
 
@@ -162,9 +155,7 @@ impl PeerHandler for NodePeerHandler {
         }
         *self.readers[usize::from(index)].lock() = Some(LinkReader {
             batch: node.executor.batch(),
-            permits: Permits::default(),
-            scanner: RequestScanner::new(),
-            reply: Reply::default(),
+            forwards: ForwardReader::default(),
             announced_outage,
             must_ack: false,
             is_stream_live: false,
@@ -266,6 +257,7 @@ impl PeerHandler for NodePeerHandler {
         if !node.record_peer_incarnation(reader, index) {
             return None;
         }
+        busy_period::record_batch(reader);
         node.executor.begin(&mut reader.batch);
         let _handling = node.busy.begin_handling(index, reader.batch.monotonic);
         let mut numbered = std::iter::from_fn(|| Some((messages.next()?, messages.stream_seq())));
@@ -404,7 +396,7 @@ impl Node {
         peer: MemberIndex,
         messages: &[(Message<'_>, u64)],
     ) {
-        reader.permits = Permits::default();
+        reader.forwards.permits = Permits::default();
         if messages.len() > 1 {
             self.prefetch(messages.iter().map(|(message, _)| message));
         }
@@ -548,6 +540,7 @@ impl Node {
                     &IncomingForward { peer, id, options, deadline_ms, session, request },
                 );
             }
+            Message::ChainStep { count } => reader.forwards.chains.on_step(count),
             Message::PinnedArgument { id, index, value } => {
                 self.executor.inflight.pin_argument(id, index as usize, value)
             }
@@ -676,6 +669,8 @@ impl Node {
                     Err(why) => error!(%why, "invalid report of a denial from a peer"),
                 }
             }
+            Message::Publish { kind, channel, text }
+                if self.pubsub.try_redirect(peer, (kind, channel, text)) => {}
             // The slow log lists whole commands.
             Message::Publish { kind: SLOW_COMMAND, text, .. }
                 if self.executor.inflight.is_part(text) => {}
@@ -738,13 +733,11 @@ impl Node {
 
     /// Runs a request that a peer has forwarded.
     fn on_forward(&self, reader: &mut LinkReader, forward: &IncomingForward<'_>) {
-        let (scanner, reply, repair) = (&mut reader.scanner, &mut reader.reply, &self.repair);
+        let repair = &self.repair;
         self.executor.on_forward(
             &mut reader.batch,
             forward,
-            &mut reader.permits,
-            scanner,
-            reply,
+            &mut reader.forwards,
             &|batch, request, what, vnodes, out, reply_to| match what {
                 AdminCommand::GiveUp => repair.give_up_part(request.args, out),
                 _ => repair.run_repair_part(batch, request, what, vnodes, out, || reply_to),

@@ -130,6 +130,12 @@ pub enum Message<'a> {
         wants_receipt: bool,
         request: &'a [u8],
     },
+    /// Begins a step of a chain: the next followers run only if earlier requests have. Sent only to
+    /// peers that support it.
+    ChainStep {
+        /// So many forwarded requests directly before it must have run.
+        count: u32,
+    },
     /// What `$` means in a forwarded XREAD, also if that is sent again.
     PinnedArgument {
         /// The request id.
@@ -468,6 +474,13 @@ impl MessageHeader {
     }
 }
 
+/// Sets `wants_receipt` in the encoded [`Message::SessionFwd`] at the start of `frames`.
+pub fn request_receipt(frames: &mut [u8]) {
+    debug_assert_eq!(frames[SIZE_PREFIX], kind::SESSION_FWD);
+    // After the kind, the id, the options, the deadline and the session.
+    frames[SIZE_PREFIX + 1 + 8 + 3 + 4 + 8] = 1;
+}
+
 fn frame_size(size: usize) -> [u8; SIZE_PREFIX] {
     // Far above every limit: such a frame would be a bug.
     u32::try_from(size).expect("a frame is smaller than 4 GiB").to_le_bytes()
@@ -512,6 +525,9 @@ impl<'a> Message<'a> {
                 header.put(&options.encode());
                 header.put_u32(deadline_ms);
                 header.finish(request, out);
+            }
+            Message::ChainStep { count } => {
+                MessageHeader::new(kind::CHAIN_STEP).finish(&count.to_le_bytes(), out);
             }
             Message::PinnedArgument { id, index, value } => {
                 let mut header = header_with_u64(kind::PINNED_ARGUMENT, id);
@@ -694,6 +710,11 @@ impl<'a> Message<'a> {
                 deadline_ms: cursor.u32()?,
                 request: cursor.rest(),
             },
+            kind::CHAIN_STEP => {
+                let count = cursor.u32()?;
+                cursor.end()?;
+                Message::ChainStep { count }
+            }
             kind::PINNED_ARGUMENT => Message::PinnedArgument {
                 id: cursor.u64()?,
                 index: cursor.u32()?,

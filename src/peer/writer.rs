@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use tokio::io::AsyncWriteExt;
 
 use kvorum_net::stream::StreamWriter;
-use kvorum_runtime::task::{yield_now, yield_to_queue};
+use kvorum_runtime::task::{yield_now, yield_to_connections};
 use kvorum_runtime::time::{Instant, sleep_until};
 
 use super::counters::PeerCounters;
@@ -64,7 +64,7 @@ pub async fn write_all(
 /// write costs both ends more than running dozens of requests, so the writer keeps yielding while
 /// frames keep coming. For a lone request it does not poll the system for more.
 async fn wait_for_batch(outbox: &Outbox) {
-    yield_to_queue().await;
+    yield_to_connections().await;
     let mut before = outbox.urgent_runs();
     let Some(started_at) = (before > 1).then(Instant::now) else { return };
     loop {

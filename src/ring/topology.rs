@@ -8,6 +8,7 @@
 //! Encoding (little-endian, `v` = varint, `s` = varint length and UTF-8):
 //!
 //! ```text
+//!  8, node u16    │ only if a planned failover has chosen the coordinator
 //!  7              │ only if a ring has [shards](groups)
 //!  6, regions     │ only if there are [regions](super::region)
 //!  5, policies s  │ only if a keyspace has an eviction policy: one byte per keyspace
@@ -74,6 +75,9 @@ const FORMAT_WITH_REGIONS: u8 = 6;
 /// group.
 const FORMAT_WITH_SHARDS: u8 = 7;
 
+/// The preferred coordinator, followed by a document in one of the other formats.
+const FORMAT_WITH_PREFERRED: u8 = 8;
+
 /// The bit of an encoded weight which says that the member's region follows.
 const REGION_FOLLOWS: u32 = 1 << 31;
 
@@ -131,6 +135,7 @@ pub struct Topology {
     keyspace_rings: Vec<KeyspaceRing>,
     prefix_move: Option<PrefixMove>,
     layout: Option<Layout>,
+    preferred: Option<NodeId>,
     regions: Regions,
 }
 
@@ -234,6 +239,7 @@ impl Topology {
             keyspace_rings: Vec::new(),
             prefix_move: None,
             layout: None,
+            preferred: None,
             regions,
         })
     }
@@ -277,6 +283,7 @@ impl Topology {
             keyspace_rings: self.keyspace_rings.clone(),
             prefix_move: self.prefix_move.clone(),
             layout: self.layout,
+            preferred: self.preferred,
             regions: self.regions.clone(),
         })
     }
@@ -470,6 +477,10 @@ impl Topology {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl WireWrite) {
+        if let Some(node) = self.preferred {
+            out.put_u8(FORMAT_WITH_PREFERRED);
+            out.put_u16(node.0);
+        }
         if self.has_shards() {
             out.put_u8(FORMAT_WITH_SHARDS);
         }
@@ -509,7 +520,11 @@ impl Topology {
 
     /// Decodes a topology and validates this module's invariants.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Topology, WireError> {
-        let (has_shards, format) = match cursor.u8()? {
+        let (preferred, format) = match cursor.u8()? {
+            FORMAT_WITH_PREFERRED => (Some(NodeId(cursor.u16()?)), cursor.u8()?),
+            format => (None, format),
+        };
+        let (has_shards, format) = match format {
             FORMAT_WITH_SHARDS => (true, cursor.u8()?),
             format => (false, format),
         };
@@ -567,6 +582,7 @@ impl Topology {
             keyspace_rings,
             prefix_move,
             layout,
+            preferred,
             regions,
         };
         if format == FORMAT_WITH_RINGS {

@@ -20,6 +20,7 @@ macro_rules! if_simulated {
     };
 }
 
+pub mod busy_period;
 pub mod cpu_timer;
 pub mod host;
 pub mod inode_mark;

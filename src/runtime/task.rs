@@ -15,6 +15,7 @@ use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use super::time::Instant;
 use tokio::sync::oneshot;
 
+use super::busy_period;
 use super::lock::Mutex;
 #[cfg(any(test, feature = "simulation"))]
 use super::simulator::{self, SimulatedTask};
@@ -183,6 +184,15 @@ pub async fn yield_to_queue() {
         Poll::Pending
     })
     .await;
+}
+
+/// Yields like [`yield_to_queue`], if other connections [may be ready](super::busy_period) on this
+/// thread. Each yield makes tokio wake a parked thread, which a lone client would pay for in vain.
+pub async fn yield_to_connections() {
+    if_simulated!(yield_to_queue().await);
+    if busy_period::is_shared() {
+        yield_to_queue().await;
+    }
 }
 
 /// Lets other tasks run, and the runtime look for I/O.

@@ -8,6 +8,7 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 
+use kvorum_base::id::NodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_command::acl::user::{DEFAULT_USER, User};
 use kvorum_node::common::command_trace::ClientDescription;
@@ -28,7 +29,7 @@ pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached
 /// The part of a connection's state that other tasks can see. The connection's task updates it.
 #[derive(Debug)]
 pub struct ClientInfo {
-    /// The client id, never reused.
+    /// The client id: a count of the node's connections, and in the low 16 bits the node's id.
     pub id: u64,
     /// The client's address.
     pub address: Endpoint,
@@ -276,9 +277,15 @@ fn request_size(args: &[&[u8]]) -> usize {
     if args.is_empty() { 0 } else { header(args.len()) + all }
 }
 
+/// The node of the client with this id.
+pub(crate) const fn node_of_client(id: u64) -> NodeId {
+    NodeId(id as u16)
+}
+
 /// All client connections of a node.
 #[derive(Debug, Default)]
 pub struct ClientRegistry {
+    node: u16,
     next: AtomicU64,
     /// Whether new connections are asked to finish too.
     is_draining: AtomicBool,
@@ -286,9 +293,17 @@ pub struct ClientRegistry {
 }
 
 impl ClientRegistry {
+    /// Each `start` of the node counts from another number: a program that is connected to another
+    /// node may still hold an earlier id. Ids stay below 2^53, which JavaScript can represent.
+    pub(crate) fn new(node: NodeId, start: u32) -> ClientRegistry {
+        let next = AtomicU64::new(u64::from(start.wrapping_sub(1) % 128) << 29);
+        ClientRegistry { node: node.0, next, ..ClientRegistry::default() }
+    }
+
     /// Registers a new connection.
     pub fn register(&self, origin: ConnectionOrigin, fd: i32, now: UnixMs) -> Arc<ClientInfo> {
-        let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        let id =
+            (self.next.fetch_add(1, Ordering::Relaxed) + 1) << u16::BITS | u64::from(self.node);
         let client = Arc::new(ClientInfo {
             id,
             address: origin.remote,
@@ -395,7 +410,7 @@ mod tests {
         let line = client.line(UnixMs(15_000), &[b"client", b"list"]);
         assert!(
             line.starts_with(
-                "id=2 addr=127.0.0.1:5000 laddr=127.0.0.1:6379 fd=8 name=worker age=5 idle=0 \
+                "id=131072 addr=127.0.0.1:5000 laddr=127.0.0.1:6379 fd=8 name=worker age=5 idle=0 \
                  flags=rT db=0 sub=0 "
             ),
             "{line}"
@@ -428,11 +443,17 @@ mod tests {
     }
 
     #[test]
-    fn client_ids_are_never_reused() {
-        let clients = ClientRegistry::default();
+    fn client_ids_are_never_reused_and_name_their_node() {
+        let clients = ClientRegistry::new(NodeId(3), 1);
         let first = clients.register(ConnectionOrigin::between(1, 2), 3, UnixMs(0)).id;
         clients.unregister(first);
         let second = clients.register(ConnectionOrigin::between(1, 2), 3, UnixMs(0)).id;
-        assert_eq!((first, second, clients.len()), (1, 2, 1));
+        assert_eq!((first, second, clients.len()), (0x1_0003, 0x2_0003, 1));
+        assert_eq!(node_of_client(second), NodeId(3));
+        for start in [2, 128] {
+            let restarted = ClientRegistry::new(NodeId(3), start);
+            let id = restarted.register(ConnectionOrigin::between(1, 2), 3, UnixMs(0)).id;
+            assert!(id > second && id < 1 << 53 && node_of_client(id) == NodeId(3), "{id}");
+        }
     }
 }

@@ -151,7 +151,8 @@ impl Server {
         node.pubsub.set_notify_classes(settings.notify_keyspace_events);
         let is_peer_port_open = settings.is_peer_port_open();
         let settings = RwLock::new(Arc::new(settings));
-        let (clients, stop) = (ClientRegistry::default(), Arc::default());
+        let clients = ClientRegistry::new(node.cluster.id(), node.engine.start_count());
+        let stop = Arc::default();
         let server = Arc::new(Server {
             node,
             settings,

@@ -15,7 +15,7 @@ use kvorum_runtime::{debug, warn};
 
 use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
-use super::handlers::{kv_report, sentinel_events, stall_responder, stats_sampler};
+use super::handlers::{kv_report, remote_clients, sentinel_events, stall_responder, stats_sampler};
 use super::origin::ConnectionOrigin;
 use super::sockets::ClientListeners;
 use super::{Server, session};
@@ -44,6 +44,7 @@ impl Server {
         mut stop: watch::Receiver<bool>,
     ) {
         kv_report::install(&self);
+        remote_clients::install(&self);
         let (sampled, watched) = (self.clone(), self.clone());
         let background = [
             spawn(async move { sampled.rates.sample_loop(sampled.node.metrics()).await }),

@@ -795,12 +795,16 @@ impl Entry {
     /// see [`Entry::verify`]. Elements are ordered by `seed`; data encoded in that order is not
     /// sorted again.
     pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<Entry, WireError> {
+        let mut entry = Entry { seed, ..Entry::default() };
+        entry.read(bytes).map(|()| entry)
+    }
+
+    /// The same into an entry that is empty.
+    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<(), WireError> {
         let mut cursor = Cursor::new(bytes);
-        let context = CausalContext::decode(&mut cursor)?;
-        let mut entry = Entry { context, seed, ..Entry::default() };
-        entry.read_store(&mut cursor, Trust::Untrusted)?;
-        cursor.end()?;
-        Ok(entry)
+        self.context = CausalContext::decode(&mut cursor)?;
+        self.read_store(&mut cursor, Trust::Untrusted)?;
+        cursor.end()
     }
 
     /// Decodes bytes that this process has encoded and kept in memory, without validating the

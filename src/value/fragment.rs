@@ -30,6 +30,7 @@
 //! ```
 
 use kvorum_base::hash::HashSeed;
+use kvorum_base::id::Actor;
 use kvorum_base::time::{Dot, Hlc};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_causality::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
@@ -132,8 +133,21 @@ impl Fragment {
     }
 
     /// Reads a fragment from all of `bytes`; its elements are ordered by `seed`.
+    #[cfg(test)]
+    pub(crate) fn decode(bytes: &[u8], seed: HashSeed) -> Result<Fragment, WireError> {
+        let mut fragment = Fragment::empty(seed);
+        fragment.read(bytes).map(|()| fragment)
+    }
+
+    /// A place to [read](Self::read) into.
     #[inline]
-    pub fn decode(bytes: &[u8], seed: HashSeed) -> Result<Fragment, WireError> {
+    pub(super) fn empty(seed: HashSeed) -> Fragment {
+        let (dot, entry) = (Dot::new(Hlc::ZERO, Actor(0)), Entry { seed, ..Entry::new() });
+        Fragment { dot, prev: None, entry, removed: Vec::new() }
+    }
+
+    /// Reads all of `bytes` into an empty fragment.
+    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<(), WireError> {
         let mut cursor = Cursor::new(bytes);
         let dot = decode_dot(&mut cursor)?;
         let own = CountedDot { dot, n: decode_n(&mut cursor)? };
@@ -149,15 +163,12 @@ impl Fragment {
             return Err(WireError::Malformed("dot of a fragment"));
         }
         dots.insert(at, own);
-        // An entry is costly to move, so it is filled where it stays.
-        let entry = Entry { context: CausalContext::from_cloud(dots), seed, ..Entry::new() };
-        let mut fragment = Fragment { dot, prev, entry, removed: Vec::new() };
-        fragment.entry.read_store(&mut cursor, Trust::Untrusted)?;
+        (self.dot, self.prev, self.entry.context) = (dot, prev, CausalContext::from_cloud(dots));
+        self.entry.read_store(&mut cursor, Trust::Untrusted)?;
         for _ in 0..cursor.varint()? {
             let kind = kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
-            fragment.removed.push((kind, OwnedName::from_slice(cursor.bytes()?)));
+            self.removed.push((kind, OwnedName::from_slice(cursor.bytes()?)));
         }
-        cursor.end()?;
-        Ok(fragment)
+        cursor.end()
     }
 }

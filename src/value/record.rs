@@ -32,6 +32,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use kvorum_base::hash::{Digest, HashSeed};
+use kvorum_base::id::Actor;
 use kvorum_base::limits::KEY_SIZE_MAX;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
@@ -41,6 +42,7 @@ use kvorum_causality::summary::EntrySummary;
 #[cfg(any(test, feature = "simulation"))]
 use super::apply::Delta;
 use super::compact_delta::CompactDelta;
+use super::compressed::PackedBytes;
 use super::document_patch::DocumentPatch;
 use super::entry::Entry;
 use super::fragment::Fragment;
@@ -88,13 +90,21 @@ pub enum Record<'a> {
 }
 
 impl Record<'_> {
+    /// A place to [decode into](decode_into).
+    pub const UNSET: Record<'static> = Record::Plain(PlainString {
+        dot: Dot::new(Hlc::ZERO, Actor(0)),
+        n: 0,
+        expire_at: None,
+        value: PackedBytes::raw(&[]),
+    });
+
     /// Validates untrusted input: every LZ4 block must decompress to its declared length.
     pub fn verify(&self) -> bool {
         match self {
-            Record::Plain(plain) => !plain.value.lz4 || plain.value.unpack().is_some(),
+            Record::Plain(plain) => plain.value.is_valid(),
             Record::FullState(entry) => entry.verify(),
             Record::Delta(fragment) => fragment.verify(),
-            Record::Compact(delta) => delta.value.is_none_or(|(value, _)| value.unpack().is_some()),
+            Record::Compact(delta) => delta.value.is_none_or(|(value, _)| value.is_valid()),
             Record::RangeDelta(part) => part.verify(),
             Record::Patch(_) | Record::RangeRemoval(_) | Record::DocumentPatch(_) => true,
         }
@@ -448,21 +458,40 @@ pub fn decode(bytes: &[u8]) -> Result<(&[u8], Record<'_>), WireError> {
 
 /// Like `decode`, with elements ordered by `seed`. Data encoded in that order is not sorted again.
 pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<(&[u8], Record<'_>), WireError> {
+    let mut record = Record::UNSET;
+    let key = decode_into(bytes, seed, &mut record)?;
+    Ok((key, record))
+}
+
+/// The same in place, because a record is costly to move. Returns the key. After an error, `record`
+/// is of no use.
+pub fn decode_into<'a>(
+    bytes: &'a [u8],
+    seed: HashSeed,
+    record: &mut Record<'a>,
+) -> Result<&'a [u8], WireError> {
     let mut cursor = Cursor::new(bytes);
     let tag = cursor.u8()?;
     let key = read_key(&mut cursor)?;
-    let record = match tag {
-        FULL_STATE => Record::FullState(Entry::decode_with_seed(cursor.rest(), seed)?),
-        DELTA => Record::Delta(Fragment::decode(cursor.rest(), seed)?),
+    *record = match tag {
+        FULL_STATE => Record::FullState(Entry { seed, ..Entry::new() }),
+        DELTA => Record::Delta(Fragment::empty(seed)),
         RANGE_DELTA => Record::RangeDelta(Box::new(RangeDelta::decode(cursor.rest(), seed)?)),
         COMPACT_DELTA => Record::Compact(CompactDelta::decode(cursor.rest())?),
         STRING_PATCH => Record::Patch(StringPatch::decode(cursor.rest())?),
         RANGE_REMOVAL => Record::RangeRemoval(RangeRemoval::decode(cursor.rest())?),
         DOCUMENT_PATCH => Record::DocumentPatch(DocumentPatch::decode(cursor.rest())?),
-        _ if tag & !(EXPIRES | LZ4) == PLAIN => Record::Plain(read_plain(cursor, tag)?),
+        _ if tag & !(EXPIRES | LZ4) == PLAIN => {
+            Record::Plain(read_plain(Cursor::new(cursor.rest()), tag)?)
+        }
         _ => return Err(WireError::Malformed("record tag")),
     };
-    Ok((key, record))
+    match record {
+        Record::FullState(entry) => entry.read(cursor.rest())?,
+        Record::Delta(fragment) => fragment.read(cursor.rest())?,
+        _ => {}
+    }
+    Ok(key)
 }
 
 fn read_key<'a>(cursor: &mut Cursor<'a>) -> Result<&'a [u8], WireError> {

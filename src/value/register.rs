@@ -542,7 +542,7 @@ impl Register {
                 && value.increments.iter().all(|inc| known(inc.dot()))
                 && match &value.base {
                     CounterBase::Zero => true,
-                    CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
+                    CounterBase::Value(stored) => stored.as_packed().is_valid(),
                 }
         })
     }

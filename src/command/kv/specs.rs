@@ -52,7 +52,7 @@ pub(crate) const SPECS: &[Spec] = &[
             "0.1.0",
             PER_VNODE,
             "Plans, commits, rolls back or reports a change of members or weights; initializes a \
-             cluster, or recovers from the permanent loss of the voter majority",
+             cluster, moves its coordinator, or recovers from the permanent loss of the voter majority",
         )
         .args(&[
             Arg::oneof("what", &[
@@ -62,6 +62,7 @@ pub(crate) const SPECS: &[Spec] = &[
                 Arg::pure_token("abort", "ABORT"),
                 Arg::pure_token("abandon", "ABANDON"),
                 Arg::pure_token("merge", "MERGE"),
+                Arg::pure_token("failover", "FAILOVER"),
                 Arg::pure_token("status", "STATUS"),
             ]),
             Arg::string("change").optional().multiple(),
@@ -176,7 +177,7 @@ pub(crate) const SPECS: &[Spec] = &[
             Arg::integer("replies").token("R").optional(),
             Arg::integer("copies").token("W").optional(),
         ]),
-    Spec::new("kv.ready", 1, ExecKind::Session(SessionCommand::Kv(Kv::Ready)))
+    Spec::new("kv.ready", -1, ExecKind::Session(SessionCommand::Kv(Kv::Ready)))
         .flags(&[Noscript, Loading, Stale, Fast, NoAuth], &[AclCategory::Connection])
         .tips(&["nondeterministic_output"])
         .docs(
@@ -184,8 +185,9 @@ pub(crate) const SPECS: &[Spec] = &[
             "0.1.0",
             PER_VNODE,
             "Returns READY if this node's keys can be read and written now, otherwise an error \
-             with the reason",
-        ),
+             with the reason; with COORDINATOR, only if it also coordinates or leads",
+        )
+        .args(&[Arg::pure_token("coordinator", "COORDINATOR").optional()]),
     Spec::new("kv.repair", -1, ExecKind::Admin(AdminCommand::Repair))
         .flags(&[Readonly, Admin, Noscript], &[])
         .tips(&["nondeterministic_output"])

@@ -127,7 +127,7 @@ const CLIENT: &[Spec] = &[
         -3,
         SessionCommand::Client(Client::Kill),
         ADMIN_FLAGS,
-        "Closes connections of this node",
+        "Closes the connections that match",
     )
     .since("2.4.0")
     .args(&[Arg::oneof(
@@ -139,9 +139,9 @@ const CLIENT: &[Spec] = &[
         -2,
         SessionCommand::Client(Client::List),
         ADMIN_FLAGS,
-        "Describes the connections of this node",
+        "Describes the connections that match",
     )
-    .docs(CommandGroup::Connection, "2.4.0", PER_CLIENT, "Describes the connections of this node")
+    .docs(CommandGroup::Connection, "2.4.0", PER_CLIENT, "Describes the connections that match")
     .tips(&["nondeterministic_output"])
     .args(CLIENT_FILTERS),
     connection_spec(
@@ -167,7 +167,7 @@ const CLIENT: &[Spec] = &[
         -3,
         SessionCommand::Client(Client::Pause),
         ADMIN_FLAGS,
-        "Pauses this node's clients for a given time: all commands, or only those that may write",
+        "Pauses clients for a given time: all commands, or only those that may write",
     )
     .since("3.0.0")
     .args(&[
@@ -243,7 +243,7 @@ const CLIENT: &[Spec] = &[
         -3,
         SessionCommand::Client(Client::Unblock),
         ADMIN_FLAGS,
-        "Ends the blocking command of another connection to this node",
+        "Ends the blocking command of another connection",
     )
     .since("5.0.0")
     .args(&[

@@ -1,6 +1,6 @@
 //! Command specs of SENTINEL, which presents the cluster to clients that use Redis Sentinel.
 //!
-//! Only read-only subcommands exist: there is nothing to configure, and failover needs no Sentinel.
+//! There is nothing to configure, and only a planned failover needs a command.
 
 use crate::spec::common_args::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
 use crate::spec::docs::{Arg, CommandGroup};
@@ -8,7 +8,7 @@ use crate::spec::flags::Flag;
 use crate::spec::handler::{Sentinel, SessionCommand};
 use crate::spec::{ExecKind, Spec};
 
-use Flag::{Admin, Loading, Stale};
+use Flag::{Admin, Loading, NoMulti, Noscript, Stale};
 
 const NAME: &[Arg] = &[Arg::string("master-name")];
 
@@ -35,6 +35,9 @@ const REPLICAS: &str = "Lists the other members as replicas";
 const SENTINEL: &[Spec] = &[
     sentinel_spec("sentinel|ckquorum", Sentinel::CheckQuorum, NAME, "2.8.4",
         "Checks that this node can name a master"),
+    sentinel_spec("sentinel|failover", Sentinel::Failover, NAME, "2.8.4",
+        "Moves the master to another replica, without failing a request")
+        .flags(&[Admin, Noscript, NoMulti, Stale], &[]),
     sentinel_spec("sentinel|get-master-addr-by-name", Sentinel::MasterAddress, NAME, "2.8.4",
         ADDRESS),
     sentinel_spec("sentinel|get-primary-addr-by-name", Sentinel::MasterAddress, NAME, "8.0.0",

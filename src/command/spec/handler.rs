@@ -90,7 +90,7 @@ command_names! {
 }
 command_names! {
     /// SENTINEL's subcommands.
-    Sentinel { CheckQuorum Master MasterAddress Masters MyId Replicas Sentinels }
+    Sentinel { CheckQuorum Failover Master MasterAddress Masters MyId Replicas Sentinels }
 }
 command_names! {
     /// Commands that report on the node.
@@ -169,5 +169,5 @@ command_names! {
 }
 command_names! {
     /// Internal requests that a node sends to all peers, each of which answers for itself.
-    PeerQuery { Durability Report ScriptControl ScriptText SlotKeys }
+    PeerQuery { Clients Durability Report ScriptControl ScriptText SlotKeys }
 }

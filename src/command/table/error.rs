@@ -47,7 +47,7 @@ fn cluster_hint(name: &[u8]) -> Option<&'static str> {
         ("meet", "A node joins when it is started with --join."),
         ("forget", "KV.CLUSTER COMMIT REMOVE removes a node by name."),
         ("replicate", "Every node holds replicas; the replication factor is N."),
-        ("failover", "Other nodes take over automatically."),
+        ("failover", "Other nodes take over automatically; see also KV.CLUSTER FAILOVER."),
         ("reset", "KV.CLUSTER COMMIT REMOVE removes a node, which can then join again."),
         ("addslots", "Slots are assigned automatically: see KV.CLUSTER STATUS."),
         ("delslots", "Slots are assigned automatically: see KV.CLUSTER STATUS."),

@@ -121,6 +121,10 @@ pub static SCRIPT: Spec =
 pub static SCRIPTS: Spec =
     Spec::new("kv.scripts", 2, ExecKind::Peer(PeerQuery::ScriptControl)).flags(&[Readonly], &[]);
 
+/// Has a peer run a subcommand of CLIENT on its own clients.
+pub static CLIENTS: Spec =
+    Spec::new("kv.clients", -2, ExecKind::Peer(PeerQuery::Clients)).flags(&[Readonly], &[]);
+
 /// Asks a peer which replicas have the earlier writes on disk (WAITAOF).
 pub static DISKS: Spec =
     Spec::new("kv.disks", 2, ExecKind::Peer(PeerQuery::Durability)).flags(&[Readonly], &[]);
@@ -135,7 +139,7 @@ pub static SLOT_KEYS: Spec =
 
 /// The spec of an internal request, by name.
 pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
-    const ALL: [&Spec; 23] = [
+    const ALL: [&Spec; 24] = [
         &EXEC,
         &GROW,
         &ONE,
@@ -149,6 +153,7 @@ pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
         &FUNCTION_GROWS,
         &SCRIPT,
         &SCRIPTS,
+        &CLIENTS,
         &DISKS,
         &REPORT,
         &SLOT_KEYS,

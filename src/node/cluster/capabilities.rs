@@ -31,6 +31,10 @@ pub(crate) enum Capability {
     PatchesAllowed = 54,
     /// Reads the free disk in a [heartbeat](kvorum_membership::heartbeat).
     FreeDisk = 55,
+    /// Runs [chains](crate::common::chain).
+    Chains = 56,
+    /// Runs CLIENT's subcommands for a peer, and [takes redirected invalidations](crate::pubsub::redirect).
+    RemoteClients = 57,
 }
 
 /// The capability by which a node announces that it allows each level of records.
@@ -62,6 +66,8 @@ impl Capabilities {
         Capability::DocumentPatches,
         Capability::PatchesAllowed,
         Capability::FreeDisk,
+        Capability::Chains,
+        Capability::RemoteClients,
     ]);
 
     /// Those of this node.

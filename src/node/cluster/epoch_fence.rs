@@ -81,6 +81,14 @@ impl Cluster {
         self.fences.peer_epochs[usize::from(peer)].store(epoch.0, Ordering::Release);
     }
 
+    /// The applied epoch of a member, which may be this node.
+    pub(crate) fn applied_epoch_of(&self, member: MemberIndex) -> Epoch {
+        match member == self.routes.me() {
+            true => self.applied_epoch(),
+            false => Epoch(self.fences.peer_epochs[usize::from(member)].load(Ordering::Acquire)),
+        }
+    }
+
     /// Whether this node or a peer is known to have a later topology than that of `epoch`.
     pub(crate) fn is_outdated(&self, epoch: Epoch) -> bool {
         let epoch_of =

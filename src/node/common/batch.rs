@@ -21,6 +21,7 @@ use kvorum_base::time::{MonotonicMs, UnixMs};
 use kvorum_base::wire::replace_prefix;
 use kvorum_coordinator::blocked_queue::WaiterId;
 use kvorum_coordinator::tally::AckTally;
+use kvorum_coordinator::write_targets::WriteTargetCache;
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_peer::message::{Message, PUBLISH_TO_ALL, rep_header};
 use kvorum_storage::log::CommitPoint;
@@ -28,6 +29,7 @@ use kvorum_storage::store::change_listener::ChangedKeys;
 use kvorum_value::record::{combine_in_place, is_dependent};
 
 use super::blocked_clients::BlockedClients;
+use super::chain::Chain;
 use super::command_trace::SlowCommand;
 use super::grace_period::{GraceGuard, GracePeriods};
 use super::held_output::{GatePermit, HeldOutput};
@@ -371,6 +373,9 @@ pub struct Batch {
     /// The routing deadline that the current request got earlier, here or on another node.
     pub(crate) routing_deadline: Option<MonotonicMs>,
     pub(crate) outgoing: OutgoingByPeer,
+    /// The requests that it forwards for its connection.
+    pub chain: Chain,
+    pub(crate) write_targets: WriteTargetCache,
     pub(crate) pending_writes: Vec<PendingWrite>,
     pub(crate) records: CommandRecords,
     pub(crate) txns: BatchTxns,
@@ -451,6 +456,8 @@ impl Batch {
             origin: None,
             routing_deadline: None,
             outgoing: OutgoingByPeer::default(),
+            chain: Chain::default(),
+            write_targets: WriteTargetCache::default(),
             pending_writes: Vec::new(),
             records: CommandRecords::default(),
             txns: BatchTxns::default(),

@@ -116,7 +116,8 @@ impl BlockedClients {
     pub(crate) fn any_at(&self, keys: &[&[u8]]) -> bool {
         self.any() && {
             let table = self.table.lock();
-            keys.iter().any(|key| table.waits.has_waiters(key) && !table.promised.contains(*key))
+            keys.iter()
+                .any(|key| table.waits.has_earlier_waiters(key) && !table.promised.contains(*key))
         }
     }
 

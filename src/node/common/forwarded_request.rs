@@ -29,6 +29,8 @@ pub(crate) struct ForwardedRequest {
     pub(crate) retry: Option<ReadRetry>,
     /// Set if it was sent to the leader of a `linear` group.
     pub(crate) leader: Option<LeaderForward>,
+    /// Its options, if it is a [follower](super::chain).
+    pub(crate) follower: Option<ForwardOptions>,
 }
 
 impl ForwardedRequest {

@@ -2,6 +2,7 @@
 
 pub mod batch;
 pub(super) mod blocked_clients;
+pub mod chain;
 pub mod clock;
 pub(super) mod column_merge;
 pub mod command_trace;
@@ -177,11 +178,13 @@ pub struct Progress {
     pub is_deferred: bool,
     /// It runs in several steps, which no link keeps in order with its connection's other requests.
     pub is_barrier: bool,
+    /// All of it is in the batch's [chain](chain).
+    pub is_in_chain: bool,
 }
 
 impl Progress {
     pub(super) const BEGUN: Progress =
-        Progress { has_run: false, is_deferred: false, is_barrier: false };
+        Progress { has_run: false, is_deferred: false, is_barrier: false, is_in_chain: false };
     pub(super) const RAN: Progress = Progress { has_run: true, ..Progress::BEGUN };
 
     /// Of a request that is put aside or sent on. A part of one is timed with the whole.

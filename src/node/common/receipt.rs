@@ -29,6 +29,11 @@ pub struct SessionTag {
 }
 
 impl SessionTag {
+    /// Whether a reply of this size is logged, if the request wants that.
+    pub(crate) fn can_log(&self, size: usize) -> bool {
+        !self.wants_receipt || size <= RESULT_SIZE_MAX
+    }
+
     /// Commits `txn`, together with the request's receipt if that needs one.
     #[inline(never)] // Common requests skip it.
     pub(crate) fn commit(&self, txn: &mut TxnGuard<'_>, reply: &[u8], messages: &[PendingMessage]) {

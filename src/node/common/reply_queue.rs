@@ -8,7 +8,7 @@
 //! Invariant: the connection is woken when the front becomes ready, and only then, since everything
 //! behind a pending front has to wait anyway.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -27,6 +27,7 @@ use super::command_trace::{ClientDescription, SlowCommand, SlowCommandSink};
 use super::publish_batch::PendingMessage;
 use super::push_queue::PushQueue;
 use super::run_replies::{RunPart, RunReplies};
+use super::{OwnedRequest, Request};
 
 /// Pushes stay queued while the connection has this many bytes to write.
 const PUSH_WRITE_SIZE: usize = 256 << 10;
@@ -55,11 +56,32 @@ enum ReplySlot {
     Ready(ReplyBytes),
 }
 
+/// A [follower](super::chain) that has not run. It keeps the position of its reply.
+#[derive(Clone, Debug)]
+pub struct ReturnedRequest {
+    pub(crate) position: u64,
+    pub(crate) request: Arc<OwnedRequest>,
+}
+
+impl ReturnedRequest {
+    /// The position of its reply.
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Calls `act` with the request.
+    pub fn with<T>(&self, act: impl FnOnce(&Request<'_>) -> T) -> T {
+        self.request.with(act)
+    }
+}
+
 #[derive(Debug, Default)]
 struct ReplyRing {
     /// The position of the front slot, counted from the start of the connection.
     front: u64,
     slots: VecDeque<ReplySlot>,
+    /// The requests that the connection must route again, by position.
+    returned: BTreeMap<u64, Arc<OwnedRequest>>,
     /// Where the last request is blocked on a key.
     blocked_at: Option<BlockedAt>,
     /// Why it must be unblocked, if that was requested. Stored here because the request may be in
@@ -243,6 +265,35 @@ impl ReplyQueue {
         let is_suppressed = matches!(position, ReplySlot::Suppressed);
         *position = ReplySlot::Ready(if is_suppressed { ReplyBytes::new() } else { reply });
         index == 0
+    }
+
+    /// Has the connection route a request again, once the earlier ones are answered.
+    pub fn put_back(&self, ReturnedRequest { position, request }: ReturnedRequest) {
+        let mut ring = self.ring.lock();
+        ring.returned.insert(position, request);
+        if position == ring.front {
+            self.wake();
+        }
+    }
+
+    /// Takes such a request if it is the first without a reply, or the first `after` a position, and
+    /// if it `can_run`.
+    pub fn take_returned(
+        &self,
+        after: Option<u64>,
+        can_run: &mut dyn FnMut(&Request<'_>) -> bool,
+    ) -> Option<ReturnedRequest> {
+        let ReplyRing { front, slots, returned, .. } = &mut *self.ring.lock();
+        let first = returned.first_entry()?;
+        let is_ready =
+            |position: u64| matches!(slots[(position - *front) as usize], ReplySlot::Ready(_));
+        let is_next = match after {
+            None => *first.key() == *front,
+            Some(after) => *first.key() > after && (after + 1..*first.key()).all(is_ready),
+        };
+        let (position, request) =
+            (is_next && first.get().with(can_run)).then(|| first.remove_entry())?;
+        Some(ReturnedRequest { position, request })
     }
 
     /// Wakes the connection's task.
@@ -443,6 +494,12 @@ impl ReplyQueue {
     /// Sets whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`].
     pub fn set_closes_if_lost(&self, closes: bool) {
         self.closes_if_lost.store(closes, Ordering::Relaxed);
+    }
+
+    /// Has a connection that accepts pushes close.
+    pub(crate) fn disconnect(&self) {
+        self.is_lost.store(true, Ordering::Relaxed);
+        self.wake();
     }
 
     /// Whether the connection must close after the bytes drained so far.

@@ -21,6 +21,9 @@ use super::Engine;
 /// another of the same command is loaded.
 const RUNS_MAX: usize = 4;
 
+/// So many vnodes are looked at in about the time that it takes to lock the lanes.
+const FEW_VNODES_MAX: usize = 16;
+
 impl Engine {
     /// Records that everything written or read in `vnode` so far must be committed to the WAL
     /// before the batch is sent.
@@ -29,6 +32,20 @@ impl Engine {
         // The output of a group's commands waits for consensus instead.
         if let Some(log) = self.log.as_ref().filter(|_| batch.holding.is_none()) {
             log.extend_commit(vnode, &mut batch.commit);
+        }
+    }
+
+    /// The same for a read of any keys of `vnodes`. For many, it waits for the whole lanes.
+    pub(crate) fn require_scan_commit(
+        &self,
+        batch: &mut Batch,
+        vnodes: impl ExactSizeIterator<Item = VnodeId>,
+    ) {
+        match self.log.as_ref().filter(|_| batch.holding.is_none()) {
+            Some(log) if vnodes.len() > FEW_VNODES_MAX && !log.has_fault() => {
+                log.extend_commit_to_all(&mut batch.commit)
+            }
+            _ => vnodes.for_each(|vnode| self.require_key_commit(batch, vnode, None)),
         }
     }
 

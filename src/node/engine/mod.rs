@@ -365,6 +365,11 @@ impl Engine {
         }
     }
 
+    /// How often the data directory has been started, including this time.
+    pub fn start_count(&self) -> u32 {
+        self.node_state.incarnation().start
+    }
+
     /// Progress of WAL replay; `None` once it has finished.
     pub fn loading(&self) -> Option<LoadingStats> {
         self.is_loading().then(|| LoadingStats {

@@ -34,7 +34,7 @@ use kvorum_raft::log::Term;
 use kvorum_raft::state_machine::RaftTiming;
 use kvorum_runtime::host::cpu_wait_percent;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::task::{Task, consume_budget, spawn, spawn_blocking, yield_to_queue};
+use kvorum_runtime::task::{Task, consume_budget, spawn, spawn_blocking, yield_to_connections};
 use kvorum_runtime::time::{Instant, sleep, sleep_until, timeout};
 use kvorum_runtime::{error, info};
 use kvorum_storage::log::disk::is_disk_full;
@@ -283,7 +283,7 @@ impl GroupDriver {
             }
             if self.route == GroupRoute::Serve {
                 // Let the sessions that are ready add their commands to this entry.
-                yield_to_queue().await;
+                yield_to_connections().await;
             }
         }
     }

@@ -14,6 +14,7 @@
 mod introspect;
 pub(super) mod monitor;
 mod notify_config;
+pub mod redirect;
 mod subscription_sync;
 mod subscriptions;
 pub mod tracking;
@@ -40,6 +41,7 @@ use super::replication::Replication;
 
 use monitor::{MonitorState, SCRIPT_CALL, SLOW_COMMAND};
 use notify_config::NotifyConfig;
+use redirect::{REDIRECT_BROKEN, REDIRECTED_FLUSH, REDIRECTED_KEYS, RemoteListeners};
 use subscription_sync::{PeerSubscriptionSync, UnsentChanges};
 use subscriptions::SubscriptionTable;
 use tracking::{ALL_FLUSHED, KEY_CHANGED, READ_BY_SCRIPT, TrackingTable};
@@ -59,6 +61,7 @@ pub struct PubSub {
     push_limit: AtomicUsize,
     notify_config: NotifyConfig,
     tracking: TrackingTable,
+    listeners: RemoteListeners,
     monitoring: MonitorState,
     pub(super) expired_events: Arc<ExpiredEvents>,
 }
@@ -85,6 +88,7 @@ impl PubSub {
             push_limit: AtomicUsize::new(usize::MAX),
             notify_config: NotifyConfig::default(),
             tracking: TrackingTable::default(),
+            listeners: RemoteListeners::default(),
             monitoring: MonitorState::new(),
             expired_events: Arc::default(),
         }
@@ -215,6 +219,15 @@ impl PubSub {
         if recipients.has_local() {
             batch.publishes.add(kind, channel, payload, recipients.channel, recipients.patterns);
         }
+    }
+
+    /// Handles a peer's message if it is about a redirect, and returns whether it is.
+    pub(super) fn try_redirect(&self, peer: MemberIndex, message: (u8, &[u8], &[u8])) -> bool {
+        let is_redirect = matches!(message.0, REDIRECTED_KEYS | REDIRECTED_FLUSH | REDIRECT_BROKEN);
+        if is_redirect {
+            self.on_redirect_message(peer, message);
+        }
+        is_redirect
     }
 
     /// Whether a peer's message may make its recipients read what that peer's region has written.

@@ -164,6 +164,7 @@ impl PubSub {
 
     /// Sends the full state over a new link to `peer`.
     pub(crate) fn link_up(&self, peer: MemberIndex) {
+        self.forget_redirects(peer);
         let mut unsent = self.unsent.lock();
         let mut frames = BytesMut::new();
         for (kind, name, count) in self.subscriptions.read().local_counts() {
@@ -197,6 +198,7 @@ impl PubSub {
             self.monitoring.of(peer).monitors.store(0, Ordering::Relaxed);
             // Invalidations from that peer may have been lost.
             self.invalidate_all();
+            self.end_redirects(peer);
             self.confirmed.notify_waiters();
         }
     }

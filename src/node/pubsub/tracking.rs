@@ -36,6 +36,7 @@ use kvorum_ring::database::name_of;
 use kvorum_runtime::lock::{Mutex, MutexGuard, RwLock};
 
 use super::PubSub;
+use super::redirect::Listener;
 
 /// Peer message kind, in place of a channel kind: a key has changed.
 pub(super) const KEY_CHANGED: u8 = 3;
@@ -65,7 +66,7 @@ pub struct Tracker {
 #[derive(Debug, Default)]
 pub struct TrackerOptions {
     /// The connection that receives the invalidations instead, and its client id.
-    pub redirect: Option<(u64, Arc<ReplyQueue>)>,
+    pub redirect: Option<(u64, Listener)>,
     /// In broadcast mode, the prefixes whose keys are invalidated whether or not they were read;
     /// `None`: only keys that were read.
     pub prefixes: Option<Vec<Bytes>>,
@@ -398,20 +399,64 @@ impl PubSub {
         all.iter().filter(needs_flush).for_each(|tracker| self.invalidate(tracker, None));
     }
 
-    /// Pushes an invalidation for some keys, or for all. In RESP2 only a subscriber can tell it
-    /// from a reply.
+    /// Pushes an invalidation for some keys, or for all.
     fn invalidate(&self, tracker: &Tracker, names: Option<&[&[u8]]>) {
         if tracker.has_ended.load(Ordering::Relaxed) {
             return;
         }
         let options = tracker.options.read();
-        let target = match &options.redirect {
-            Some((id, target)) if target.is_closed() => {
-                return self.report_broken_redirect(&tracker.client, *id);
+        match &options.redirect {
+            Some((id, listener)) if listener.is_closed() => {
+                self.report_broken_redirect(&tracker.client, *id)
             }
-            Some((_, target)) => target,
-            None => &tracker.client,
-        };
+            Some((id, Listener::Remote { peer, .. })) => self.send_redirected(*peer, *id, names),
+            Some((_, Listener::Local(target))) => self.push_invalidation(target, true, names),
+            None => self.push_invalidation(&tracker.client, false, names),
+        }
+    }
+
+    /// Tells the node of a tracker's listener about it. Call after its options were set.
+    pub fn announce_redirect(&self, tracker: &Tracker) {
+        if let Some((id, Listener::Remote { peer, .. })) = tracker.options.read().redirect {
+            self.send_redirected(peer, id, Some(&[]));
+            // The link may have closed before the tracker was registered.
+            if !self.is_peer_active(peer) {
+                tracker.client.disconnect();
+            }
+        }
+    }
+
+    /// Handles a peer's report that an invalidation has not reached the listener `id`.
+    pub(super) fn on_listener_gone(&self, id: u64) {
+        for tracker in self.tracking.all.read().iter() {
+            if let Some((own, Listener::Remote { is_closed, .. })) =
+                &tracker.options.read().redirect
+                && *own == id
+            {
+                is_closed.store(true, Ordering::Relaxed);
+                self.report_broken_redirect(&tracker.client, id);
+            }
+        }
+    }
+
+    /// Closes the connections that redirect to a client of `lost`.
+    pub(super) fn disconnect_trackers_of(&self, lost: MemberIndex) {
+        for tracker in self.tracking.all.read().iter() {
+            if let Some((_, Listener::Remote { peer, .. })) = tracker.options.read().redirect
+                && peer == lost
+            {
+                tracker.client.disconnect();
+            }
+        }
+    }
+
+    /// In RESP2 only a subscriber can tell an invalidation from a reply.
+    pub(super) fn push_invalidation(
+        &self,
+        target: &ReplyQueue,
+        is_redirected: bool,
+        names: Option<&[&[u8]]>,
+    ) {
         let protocol = target.protocol();
         let mut push = Reply::new(protocol);
         match protocol {
@@ -419,7 +464,7 @@ impl PubSub {
                 push.push(2);
                 push.bulk(b"invalidate");
             }
-            Protocol::Resp2 if options.redirect.is_some() && target.is_subscriber() => {
+            Protocol::Resp2 if is_redirected && target.is_subscriber() => {
                 push.push(3);
                 push.bulk(b"message");
                 push.bulk(CHANNEL);

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use crate::cluster::capabilities::Capability;
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::scatter_gather::{MergeRule, ScatterGather};
@@ -26,6 +27,8 @@ use super::flush::has_valid_flush_args;
 use super::router::Router;
 use super::scan::{self, PerVnodeReader};
 
+const INVALID_CURSOR: &str = "ERR invalid cursor";
+
 impl Router {
     pub(super) fn execute_fan_out(
         &self,
@@ -35,8 +38,12 @@ impl Router {
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
+        let only_node = self.node_for_whole_read(request);
+        if let Some(peer) = only_node.filter(|&node| node != self.cluster.routes.me()) {
+            return self.forwarder.forward_for_all_vnodes(batch, request, peer, false, reply_to());
+        }
         let rule = match kind {
-            FanOutCommand::Scan => return self.scan(batch, request, out, reply_to),
+            FanOutCommand::Scan => return self.scan(batch, request, only_node, out, reply_to),
             FanOutCommand::DbSize => MergeRule::Merge(ReplyMerge::Sum),
             FanOutCommand::Keys => MergeRule::Concat,
             FanOutCommand::RandomKey => MergeRule::Any,
@@ -47,9 +54,16 @@ impl Router {
             }
             FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
-        if !request.writes() && self.locator.has_all_keys(request) {
-            let all: Vec<VnodeId> = (0..self.cluster.routes.vnodes()).map(VnodeId).collect();
-            return self.run_vnode_part(batch, request, kind, &all, out, reply_to);
+        if only_node.is_some() {
+            let all = (0..self.cluster.routes.vnodes()).map(VnodeId);
+            if kind == FanOutCommand::DbSize
+                && let Some(count) = self.engine.store.exact_total(request.database)
+            {
+                out.integer(count as i64);
+                self.engine.require_scan_commit(batch, all);
+                return DONE;
+            }
+            return self.run_vnode_part(batch, request, kind, &Vec::from_iter(all), out, reply_to);
         }
         let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
         let (mut groups, serving_node) = (self.groups.all(), self.locator.serving_nodes(request));
@@ -105,6 +119,13 @@ impl Router {
         RequestOutcome::PENDING
     }
 
+    /// The node that answers all of a read, if no list of vnodes need be sent.
+    pub(super) fn node_for_whole_read(&self, request: &Request<'_>) -> Option<MemberIndex> {
+        let node = (!request.writes()).then(|| self.locator.node_with_all_keys(request))??;
+        (node == self.cluster.routes.me() || self.replication.supports(node, Capability::Chains))
+            .then_some(node)
+    }
+
     /// Runs the part of this node, which serves `vnodes`.
     pub(crate) fn run_vnode_part(
         &self,
@@ -144,6 +165,9 @@ impl Router {
             FanOutCommand::Scan => match ScanArgs::parse(request.args) {
                 Ok(scan) => {
                     let count = self.cluster.routes.vnodes();
+                    if !scan::is_valid_cursor(scan.cursor, count) {
+                        return reply_error(out, INVALID_CURSOR);
+                    }
                     scan::scan(&all, (database, &scan), vnodes, count, out);
                 }
                 Err(error) => return reply_error(out, error.to_string()),
@@ -181,7 +205,7 @@ impl Router {
             out.bytes.truncate(mark);
             return self.run_vnode_part(batch, request, kind, vnodes, out, reply_to);
         }
-        vnodes.iter().for_each(|&vnode| self.engine.require_key_commit(batch, vnode, None));
+        self.engine.require_scan_commit(batch, vnodes.iter().copied());
         DONE
     }
 
@@ -207,6 +231,7 @@ impl Router {
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
+        only_node: Option<MemberIndex>,
         out: &mut Reply,
         reply_to: TakeReplyTo<'_>,
     ) -> RequestOutcome {
@@ -216,7 +241,7 @@ impl Router {
         };
         let vnodes = self.cluster.routes.vnodes();
         if !scan::is_valid_cursor(scan.cursor, vnodes) {
-            return reply_error(out, "ERR invalid cursor");
+            return reply_error(out, INVALID_CURSOR);
         }
         let is_covered = self.locator.covered_vnodes(batch.scans_own_slots, request);
         if !is_covered(scan.cursor.vnode) {
@@ -238,9 +263,9 @@ impl Router {
         };
         let mut part = Vec::with_capacity(vnodes.into());
         part.push(scan.cursor.vnode);
-        match self.locator.has_all_keys(request) {
-            true => part.extend(rest),
-            false => part.extend(rest.take_while(is_there)),
+        match only_node {
+            Some(_) => part.extend(rest),
+            None => part.extend(rest.take_while(is_there)),
         }
         match node {
             Some(me) if me == self.cluster.routes.me() => {

@@ -14,8 +14,9 @@ use smallvec::SmallVec;
 
 use super::local::LocalExecutor;
 use crate::cluster::Cluster;
-use crate::common::batch::{Batch, REPLY_TOO_LONG, ReplyTo, TakeReplyTo};
+use crate::common::batch::{Batch, REPLY_TOO_LONG, REUSED_SIZE_MAX, ReplyTo, TakeReplyTo};
 use crate::common::blocked_clients::BlockedAt;
+use crate::common::chain::{ChainGate, ChainRoute, UnloggedRead};
 use crate::common::forwarded_request::{ForwardedRequest, RemoteBlock};
 use crate::common::leader_session::LeaderForward;
 use crate::common::receipt::{SESSION_REQUEST, SessionTag};
@@ -50,6 +51,7 @@ use super::router::Router;
 use super::served_pops::ServedPops;
 use super::txn::busy_script::{is_script, may_be_silent};
 use super::txn::request_kind::is_read_only_txn;
+use super::txn::with_single_command_txn;
 
 /// The reply to a request that exceeds the frame size.
 const TOO_LONG_REPLY: &[u8] =
@@ -85,6 +87,32 @@ impl IncomingForward<'_> {
     }
 }
 
+/// What a link keeps from one forwarded request to the next.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardReader {
+    /// Of the requests in the current prefetch window.
+    pub(crate) permits: Permits,
+    pub(crate) chains: ChainGate,
+    scanner: RequestScanner,
+    reply: Reply,
+}
+
+impl ForwardReader {
+    pub(crate) fn free_large_buffers(&mut self) {
+        if self.reply.bytes.capacity() > REUSED_SIZE_MAX {
+            self.reply = Reply::default();
+        }
+    }
+}
+
+/// The node to which a request is forwarded, and how that treats it.
+#[derive(Clone, Copy)]
+pub(super) struct ForwardTarget {
+    pub(super) peer: MemberIndex,
+    pub(super) mode: ForwardMode,
+    pub(super) is_follower: bool,
+}
+
 /// Runs this node's part of an administration command, which a higher layer implements.
 type AdminHandler<'h> = &'h dyn Fn(
     &mut Batch,
@@ -100,12 +128,13 @@ enum Failover {
     None,
     /// A read may run on another replica of this vnode.
     Replica(VnodeId),
-    /// It may run on the next leader of its group.
-    Leader(LeaderForward),
+    /// It may run on the next leader of the group with this first vnode.
+    Leader(VnodeId, LeaderForward),
 }
 
 /// Calls `act` with the part of a fan-out request that covers `vnodes`. They follow as an extra
-/// argument: a u16 each, then one byte for the database unless that is 0.
+/// argument: a u16 each, then one byte for the database unless that is 0. An empty list stands for
+/// the main ring.
 fn with_vnode_list<T>(
     request: &Request<'_>,
     vnodes: &[VnodeId],
@@ -122,6 +151,20 @@ fn with_vnode_list<T>(
         &Request { args: &args, ..*request },
         ForwardMode { is_fan_out: true, ..ForwardMode::WHOLE },
     )
+}
+
+/// Undoes [`with_vnode_list`].
+pub(super) fn split_vnode_list<'a>(request: &Request<'a>) -> Option<(Request<'a>, Vec<VnodeId>)> {
+    let (list, args) = request.args.split_last()?;
+    let mut cursor = Cursor::new(list);
+    let vnodes = std::iter::from_fn(|| cursor.u16().ok().map(VnodeId)).collect();
+    let database = cursor.u8().map_or(Database::FIRST, Database);
+    Some((Request { args, database, ..*request }, vnodes))
+}
+
+/// Whether a request is a command that only reads the keys that it names.
+fn is_plain_read(request: &Request<'_>) -> bool {
+    !request.writes() && matches!(request.spec.run, ExecKind::Slot(_) | ExecKind::PerKey { .. })
 }
 
 /// Encodes a request as RESP.
@@ -149,6 +192,7 @@ pub(super) fn options_of(request: &Request<'_>, mode: ForwardMode) -> ForwardOpt
         is_resp3: request.protocol == Protocol::Resp3,
         is_readonly: request.readonly,
         is_no_touch: !request.touches,
+        is_follower: false,
         r: request.quorum_override.r,
         w: request.quorum_override.w,
     }
@@ -225,8 +269,22 @@ impl Forwarder {
         mode: ForwardMode,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
+        let target = ForwardTarget { peer, mode, is_follower: false };
+        self.forward_to(batch, request, failover_vnode, target, reply_to)
+    }
+
+    /// The same for a request that may be a follower.
+    #[inline]
+    pub(super) fn forward_to(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        failover_vnode: Option<VnodeId>,
+        target: ForwardTarget,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
         let failover = failover_vnode.map_or(Failover::None, Failover::Replica);
-        self.send_forward(batch, request, failover, peer, mode, reply_to)
+        self.send_forward(batch, request, failover, target, reply_to)
     }
 
     /// Forwards a request to the leader of the group whose first vnode is `home`.
@@ -234,17 +292,23 @@ impl Forwarder {
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        peer: MemberIndex,
+        target: ForwardTarget,
         home: VnodeId,
         forward: LeaderForward,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        let failover = Failover::Leader(forward);
+        let failover = Failover::Leader(home, forward);
         match request.spec.run {
             ExecKind::FanOut(_) => with_vnode_list(request, &[home], |request, mode| {
-                self.send_forward(batch, request, failover, peer, mode, reply_to)
+                self.send_forward(
+                    batch,
+                    request,
+                    failover,
+                    ForwardTarget { mode, ..target },
+                    reply_to,
+                )
             }),
-            _ => self.send_forward(batch, request, failover, peer, ForwardMode::WHOLE, reply_to),
+            _ => self.send_forward(batch, request, failover, target, reply_to),
         }
     }
 
@@ -253,8 +317,7 @@ impl Forwarder {
         batch: &mut Batch,
         request: &Request<'_>,
         failover: Failover,
-        peer: MemberIndex,
-        mode: ForwardMode,
+        ForwardTarget { peer, mode, is_follower }: ForwardTarget,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
         let writes = request.writes() && !is_read_only_txn(request);
@@ -287,11 +350,17 @@ impl Forwarder {
             None if may_be_silent(request) => MonotonicMs(batch.monotonic.0 + LONG_MS_MAX),
             None => self.local.part_deadline(batch, request, size),
         };
-        let (retry, leader) = match failover {
-            Failover::None => (None, None),
-            Failover::Replica(vnode) => (self.read_retry_state(batch, request, vnode, mode), None),
-            Failover::Leader(forward) => (None, Some(forward)),
+        let deadline = if is_follower { deadline.max(batch.chain.deadline()) } else { deadline };
+        let (retry, group, leader) = match failover {
+            Failover::None => (None, None, None),
+            Failover::Replica(vnode) => {
+                (self.read_retry_state(batch, request, vnode, mode), None, None)
+            }
+            Failover::Leader(home, forward) => (None, Some(home), Some(forward)),
         };
+        let is_no_touch = !request.touches && self.local.pubsub.is_peer_active(peer);
+        let options = ForwardOptions { is_no_touch, is_follower, ..options_of(request, mode) };
+        let is_in_chain = matches!(reply_to, ReplyTo::Session { .. });
         let can_hedge = retry.as_ref().is_some_and(|retry| retry.can_hedge());
         let place = leader.as_ref().and_then(|leader| leader.in_session.as_ref());
         let session = place.map(|place| (place.session.id.0, place.wants_receipt));
@@ -313,6 +382,7 @@ impl Forwarder {
                 remote_block,
                 retry,
                 leader,
+                follower: is_follower.then_some(options),
             });
             if let Some(ending) = waiter.and_then(|replies| replies.block_at(BlockedAt::Remote(id)))
                 && let Some(forward) = forwards.find(id)
@@ -325,8 +395,21 @@ impl Forwarder {
         if can_hedge {
             batch.forwards.started.push(id);
         }
-        let is_no_touch = !request.touches && self.local.pubsub.is_peer_active(peer);
-        let options = ForwardOptions { is_no_touch, ..options_of(request, mode) };
+        if is_follower {
+            self.metrics.chained.bump();
+            if let Some(count) = batch.chain.take_step() {
+                batch.to(peer).send(&Message::ChainStep { count });
+            }
+        }
+        batch.chain.on_sent(ChainRoute { peer, group }, deadline);
+        match session {
+            Some((_, false)) if is_plain_read(request) => {
+                let offset = batch.to(peer).frames.len();
+                batch.chain.on_unlogged_read(UnloggedRead { id, offset });
+            }
+            Some((_, false)) => batch.chain.close(),
+            Some((_, true)) | None => {}
+        }
         let (id, request) = (id.number(), &batch.records.bytes[..]);
         let message = match session {
             None => Message::Fwd { id, options, deadline_ms, request },
@@ -338,7 +421,7 @@ impl Forwarder {
         batch.outgoing.to(peer).send(&message);
         batch.records.free_if_large();
         self.metrics.forwarded.bump();
-        RequestOutcome::Pending(Progress { is_deferred, ..Progress::BEGUN })
+        RequestOutcome::Pending(Progress { is_deferred, is_in_chain, ..Progress::BEGUN })
     }
 
     /// Forwards the part of a fan-out request that covers `vnodes`.
@@ -355,6 +438,21 @@ impl Forwarder {
         })
     }
 
+    /// Forwards a fan-out read to the node that has all keys.
+    pub(super) fn forward_for_all_vnodes(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        peer: MemberIndex,
+        is_follower: bool,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        with_vnode_list(request, &[], |request, mode| {
+            let target = ForwardTarget { peer, mode, is_follower };
+            self.forward_to(batch, request, None, target, reply_to)
+        })
+    }
+
     /// Sends all linked peers a [`PeerQuery`]. Returns `false` if there are none.
     pub(super) fn broadcast_request(
         &self,
@@ -363,7 +461,20 @@ impl Forwarder {
         args: &[&[u8]],
         collector: impl FnOnce(usize) -> PeerLookup,
     ) -> bool {
-        let is_up = |peer: &MemberIndex| self.replication.outbox(*peer).is_some();
+        self.send_to_peers(batch, spec, args, |_| true, collector)
+    }
+
+    /// The same for those that `is_asked`.
+    pub(super) fn send_to_peers(
+        &self,
+        batch: &mut Batch,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        is_asked: impl Fn(MemberIndex) -> bool,
+        collector: impl FnOnce(usize) -> PeerLookup,
+    ) -> bool {
+        let is_up =
+            |peer: &MemberIndex| self.replication.outbox(*peer).is_some() && is_asked(*peer);
         let peers: SmallVec<[MemberIndex; 8]> = self.cluster.peers().filter(is_up).collect();
         if peers.is_empty() {
             return false;
@@ -379,18 +490,20 @@ impl Forwarder {
 }
 
 impl Executor {
-    /// Runs a request that a peer has forwarded, and replies now or later. `scanner` and `reply`
-    /// are reusable buffers.
+    /// Runs a request that a peer has forwarded, and replies now or later.
     pub(crate) fn on_forward(
         &self,
         batch: &mut Batch,
         forward: &IncomingForward<'_>,
-        permits: &mut Permits,
-        scanner: &mut RequestScanner,
-        reply: &mut Reply,
+        ForwardReader { permits, chains, scanner, reply }: &mut ForwardReader,
         run_admin: AdminHandler<'_>,
     ) {
         let IncomingForward { peer, id, options, deadline_ms, session, request } = *forward;
+        if options.is_follower && !chains.is_open() {
+            chains.record(false);
+            let status = FwdStatus::Returned;
+            return batch.to(peer).send(&Message::FwdReply { id, status, reply: request });
+        }
         self.metrics.forwarded_here.bump();
         reply.bytes.clear();
         reply.protocol = protocol_of(options);
@@ -411,11 +524,16 @@ impl Executor {
             })
         });
         batch.events.forwarded = None;
-        if let RequestOutcome::Replied(status) = outcome {
-            let reply =
-                if reply.bytes.len() > FORWARD_SIZE_MAX { REPLY_TOO_LONG } else { &reply.bytes };
-            batch.to(peer).send(&Message::FwdReply { id, status, reply });
-        }
+        chains.record(match outcome {
+            RequestOutcome::Replied(status) => {
+                // The sender reads again, in parts, what does not fit.
+                let fits = reply.bytes.len() <= FORWARD_SIZE_MAX;
+                let reply = if fits { &reply.bytes } else { REPLY_TOO_LONG };
+                batch.to(peer).send(&Message::FwdReply { id, status, reply });
+                fits && status == FwdStatus::Ok
+            }
+            RequestOutcome::Pending(progress) => progress.has_run,
+        });
     }
 
     fn dispatch_forward(
@@ -432,10 +550,17 @@ impl Executor {
         let is_complete = request.args.len() >= request.spec.arity.unsigned_abs() as usize;
         if is_complete && self.router.locator.is_linear(request) {
             let origin = RequestOrigin::Peer(forward.peer, forward.id);
-            let execute = |batch: &mut Batch| {
-                self.router.execute(batch, request, out, &mut || forward.reply_to())
-            };
-            return self.local.run_timed(batch, Some(&origin), request, execute);
+            let wants_receipt = request.session_tag.is_some_and(|tag| tag.wants_receipt);
+            return self.local.run_timed(batch, Some(&origin), request, |batch| {
+                let mut execute = |request: &Request<'_>| {
+                    self.router.execute(batch, request, out, &mut || forward.reply_to())
+                };
+                match wants_receipt && is_plain_read(request) {
+                    // A transaction logs a receipt even if it changes nothing.
+                    true => with_single_command_txn(request, execute),
+                    false => execute(request),
+                }
+            });
         }
         let of_first_key = || {
             request
@@ -454,6 +579,10 @@ impl Executor {
             }
             ExecKind::Peer(PeerQuery::ScriptControl) => {
                 self.router.run_script_control_for_peer(request.args, out);
+                return DONE;
+            }
+            ExecKind::Peer(PeerQuery::Clients) => {
+                self.answer_client_query(request.args, out);
                 return DONE;
             }
             ExecKind::Peer(PeerQuery::ScriptText) => {
@@ -504,21 +633,24 @@ impl Router {
         out: &mut Reply,
         run_admin: AdminHandler<'_>,
     ) -> RequestOutcome {
-        let Some((list, args)) = request.args.split_last() else {
+        let Some((request, mut vnodes)) = split_vnode_list(request) else {
             return reply_error(out, "ERR a peer forwarded no vnodes");
         };
-        if !request.spec.accepts_arg_count(args.len()) {
+        if !request.spec.accepts_arg_count(request.args.len()) {
             return reply_error(out, "ERR a peer forwarded the wrong number of arguments");
         }
-        let mut cursor = Cursor::new(list);
-        let vnodes: Vec<VnodeId> = std::iter::from_fn(|| cursor.u16().ok().map(VnodeId)).collect();
-        let database = cursor.u8().map_or(Database::FIRST, Database);
-        let request = Request { args, database, ..*request };
         let (routes, me) = (&self.cluster.routes, self.cluster.routes.me());
+        let is_whole_read = vnodes.is_empty()
+            && matches!(request.spec.run, ExecKind::FanOut(_))
+            && !request.writes();
+        if is_whole_read {
+            vnodes.extend((0..routes.main_vnodes()).map(VnodeId));
+        }
+        let is_served =
+            |&vnode: &VnodeId| vnode.0 < routes.vnodes() && routes.is_serving(vnode, me);
         let can_serve = routes.reachability(me).is_quorum_eligible()
-            && vnodes
-                .iter()
-                .all(|&vnode| vnode.0 < routes.vnodes() && routes.is_serving(vnode, me));
+            && (is_whole_read && self.locator.has_all_keys(&request)
+                || vnodes.iter().all(is_served));
         let group = vnodes.first().and_then(|vnode| self.groups.of_vnode(*vnode));
         if let (ExecKind::FanOut(_), Some(group)) = (request.spec.run, group) {
             return self.execute_in_group(batch, &group, &request, out, &mut || forward.reply_to());

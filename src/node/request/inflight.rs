@@ -241,6 +241,7 @@ impl QuorumCoordinator {
     /// wake-up per connection.
     pub fn flush(&self, batch: &mut Batch) {
         batch.submit_held();
+        batch.chain.close();
         batch.hit_stats.flush_to(&self.metrics);
         if !batch.early_replies.is_empty() {
             self.inflight.use_early_replies(batch);
@@ -389,6 +390,9 @@ impl Executor {
         status: FwdStatus,
         reply: &[u8],
     ) {
+        if status == FwdStatus::Returned {
+            return self.forwarder.on_returned(batch, SlabKey::of_forward(id), reply);
+        }
         if reply == REPLY_TOO_LONG {
             self.router.split_long_read(batch, SlabKey::of_forward(id));
         }
@@ -437,7 +441,10 @@ impl Executor {
             match message {
                 Message::Fwd { .. }
                 | Message::SessionFwd { .. }
-                | Message::FwdReply { status: FwdStatus::Unserved, .. } => kept.send(&message),
+                | Message::ChainStep { .. }
+                | Message::FwdReply { status: FwdStatus::Unserved | FwdStatus::Returned, .. } => {
+                    kept.send(&message)
+                }
                 Message::FwdReply { id, .. } => kept.send(&Message::FwdReply {
                     id,
                     status: FwdStatus::Uncertain,

@@ -134,16 +134,20 @@ impl KeyLocator {
 
     /// Whether this node certainly serves reads of every vnode, so that none needs a route.
     pub(super) fn has_all_keys(&self, request: &Request<'_>) -> bool {
+        self.node_with_all_keys(request) == Some(self.cluster.routes.me())
+    }
+
+    /// The node that does, if there is one.
+    pub(super) fn node_with_all_keys(&self, request: &Request<'_>) -> Option<MemberIndex> {
         let routes = &self.cluster.routes;
         let are_alike = || {
             self.cluster.layout() == Layout::Together
                 && routes.common_replica_set().is_some()
                 && self.cluster.vnodes().all(|vnode| self.cluster.is_settled(vnode))
         };
-        (routes.members() == 1 || are_alike())
-            && !self.groups.is_any()
-            && routes.vnodes() == routes.main_vnodes()
-            && self.serving_node(VnodeId(0), request) == Some(routes.me())
+        let is_one_ring = !self.groups.is_any() && routes.vnodes() == routes.main_vnodes();
+        (is_one_ring && (routes.members() == 1 || are_alike()))
+            .then(|| self.serving_node(VnodeId(0), request))?
     }
 
     /// [`Self::serving_node`] for many vnodes. Those of the main ring often have the same one.

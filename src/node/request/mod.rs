@@ -20,6 +20,7 @@ mod expiry_check;
 pub mod explain;
 pub(crate) mod fan_out;
 mod flush;
+mod follower;
 pub(super) mod forward;
 pub mod group;
 mod handover_queue;
@@ -32,6 +33,7 @@ mod multi_key;
 pub mod observer;
 mod offload;
 mod parked;
+mod peer_clients;
 mod peer_report;
 pub(super) mod permit;
 pub mod quorum;
@@ -107,6 +109,8 @@ pub struct Executor {
     pub groups: Arc<LinearGroups>,
     /// Writes this node's part of KV.REPORT.
     report_source: OnceLock<peer_report::ReportSource>,
+    /// Runs this node's part of a peer's CLIENT request.
+    client_handler: OnceLock<peer_clients::ClientHandler>,
     /// Tracks the batches whose writes may not be in the replication streams yet.
     pub(crate) grace_periods: Arc<GracePeriods>,
 }
@@ -211,6 +215,7 @@ impl Executor {
                 inflight,
                 groups,
                 report_source: OnceLock::new(),
+                client_handler: OnceLock::new(),
                 grace_periods: Arc::default(),
             }
         })
@@ -239,6 +244,7 @@ impl Executor {
         batch.events.classes = self.pubsub.notify_classes();
         batch.events.is_tracked = self.pubsub.has_trackers();
         batch.events.answered.clear();
+        batch.write_targets.clear();
         (batch.has_writes, batch.added_size) = (false, 0);
     }
 

@@ -104,6 +104,12 @@ impl Router {
                 Ok(None) => self.local.run_keyless_txn(batch, request, out, reply_to),
                 Err(why) => reply_error(out, why),
             },
+            // The reply to its only part is that of the command.
+            ExecKind::PerKey { .. } if request.spec.has_one_key(request.args) => {
+                let vnode = self.cluster.locate(request.args[1], request.slot).vnode;
+                let task = VnodeRequest { request, vnode };
+                self.execute_at(batch, task, ForwardMode::PART, out, reply_to)
+            }
             ExecKind::PerKey { .. } if self.can_route_whole(request) => {
                 let vnode = self.cluster.locate(request.args[1], request.slot).vnode;
                 let task = VnodeRequest { request, vnode };
@@ -122,7 +128,7 @@ impl Router {
 
     /// Whether a request is a multi-key command that its coordinator, and any successor, runs whole.
     #[inline]
-    fn can_route_whole(&self, request: &Request<'_>) -> bool {
+    pub(super) fn can_route_whole(&self, request: &Request<'_>) -> bool {
         request.is_multi_key() && MultiKeyCommand::can_run(&self.local, request)
     }
 

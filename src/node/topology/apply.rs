@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use kvorum_anti_entropy::ownership::Ownership;
 use kvorum_anti_entropy::pending_sync::PendingSync;
-use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::id::{MemberIndex, NodeId, VnodeId};
 use kvorum_base::wire::Cursor;
 use kvorum_peer::message::Message;
 use kvorum_ring::layout::Layout;
@@ -37,6 +37,10 @@ const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The longest that requests wait for peers to switch to another coordinator: half the default
 /// request timeout. A peer that takes longer is treated as in a network partition.
 const SWITCH_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The same for the previous coordinator while it is up, and may be running a long script. A node that
+/// cannot apply the topology must not stop the others for ever.
+const COORDINATOR_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl TopologyService {
     /// Applies a topology that is newer than this node's. Must run on the runtime. Concurrent calls
@@ -76,8 +80,8 @@ impl TopologyService {
         if let Some(links) = self.replication.running() {
             links.add_members(&peer_addresses(&self.cluster.topology()));
         }
-        let must_wait = match changed {
-            Ok(must_wait) => must_wait,
+        let replaced = match changed {
+            Ok(replaced) => replaced,
             Err(why) => {
                 warn!(epoch = epoch.0, %why, "newer topology not applied");
                 return Err(why);
@@ -94,21 +98,35 @@ impl TopologyService {
             service.cluster.advance_fence(|peer| service.replication.is_linked(peer));
             service.replication.broadcast_status(&service.engine);
         });
-        if must_wait {
-            // Once fenced, no linked peer runs requests by the previous topology, and the writes
-            // of the previous coordinator are here: they came before its status on the same link.
-            let deadline = Instant::now() + SWITCH_WAIT_MAX;
-            while self.cluster.fenced() < epoch && Instant::now() < deadline {
-                sleep(Duration::from_millis(1)).await;
-            }
+        if let Some(replaced) = replaced {
+            self.wait_for_switch(epoch, &replaced).await;
         }
         self.executor.resume();
         Ok(())
     }
 
+    /// Waits until this node is fenced. Then no linked peer runs requests by the previous topology,
+    /// and the writes of the `replaced` coordinators are here: they came before their status on the
+    /// same link.
+    async fn wait_for_switch(&self, epoch: Epoch, replaced: &BTreeSet<NodeId>) {
+        let (cluster, begun) = (&self.cluster, Instant::now());
+        let may_still_write = |&node: &NodeId| {
+            cluster.reachability(node).is_quorum_eligible()
+                && cluster.routes.index(node).is_some_and(|it| cluster.applied_epoch_of(it) < epoch)
+        };
+        let wait_max = || match replaced.iter().any(may_still_write) {
+            true => COORDINATOR_WAIT_MAX,
+            false => SWITCH_WAIT_MAX,
+        };
+        while cluster.fenced() < epoch && begun.elapsed() < wait_max() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     /// Routes by `topology` from now on. Pauses requests if the main ring is or becomes
-    /// `together`, and returns whether its coordinator has changed. The caller resumes them.
-    fn switch_routes(&self, topology: Topology) -> bool {
+    /// `together`, and returns its previous coordinators if they have changed. The caller resumes
+    /// the requests.
+    fn switch_routes(&self, topology: Topology) -> Option<BTreeSet<NodeId>> {
         let (cluster, previous) = (&self.cluster, self.cluster.topology());
         let layout = cluster.layout();
         let is_together = layout == Layout::Together || topology.layout() == Some(Layout::Together);
@@ -122,7 +140,9 @@ impl TopologyService {
         self.access.audit.record_members(&previous, &topology);
         cluster.apply_topology(topology);
         cluster.log_layout(&previous, layout);
-        before.is_some_and(|before| before != coordinators())
+        before
+            .filter(|before| *before != coordinators())
+            .map(|it| it.into_iter().flatten().collect())
     }
 
     /// Waits for a topology that is being applied, and blocks all further ones.
@@ -217,7 +237,10 @@ impl TopologyService {
     }
 
     /// Persists and activates `topology`. Returns the result of [`TopologyService::switch_routes`].
-    fn install_topology(&self, topology: Topology) -> Result<bool, ApplyTopologyError> {
+    fn install_topology(
+        &self,
+        topology: Topology,
+    ) -> Result<Option<BTreeSet<NodeId>>, ApplyTopologyError> {
         // Meanwhile no link can come up, and this node cannot be recorded as fully recovered.
         let _links = self.replication.link_up_lock.lock();
         let created = self.cluster.fresh_vnodes(&topology);
@@ -243,7 +266,7 @@ impl TopologyService {
         self.linear.prepare(&topology);
         // A new member has no link yet.
         self.engine.store.set_has_unlinked_member(true);
-        let must_wait = self.switch_routes(topology);
+        let replaced = self.switch_routes(topology);
         self.replication.update_store_links(&self.engine);
         self.linear.apply_topology();
         if closes {
@@ -272,7 +295,7 @@ impl TopologyService {
         }
         self.cluster.update_local_state(&self.engine);
         self.regions.on_topology();
-        Ok(must_wait)
+        Ok(replaced)
     }
 
     /// Marks this node as no longer a member.

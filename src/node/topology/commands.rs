@@ -6,6 +6,7 @@
 //!  KV.CLUSTER COMMIT ADD n4=host:6379   starts the change; replies once it is committed
 //!  KV.CLUSTER ABORT                     rolls the change back
 //!  KV.CLUSTER ABANDON n2 [FOREVER]      continues after the loss of the voter majority
+//!  KV.CLUSTER FAILOVER                  moves the coordinator or leader
 //!  KV.CLUSTER STATUS                    reports progress
 //!  KV.CLUSTER MERGE n3                  lets a node with a foreign data directory link
 //!  KV.CLUSTER INIT                      rejected: only for a node without a cluster
@@ -247,6 +248,11 @@ impl TopologyService {
                 }
                 return DONE;
             }
+            [arg] if is_keyword(arg, "failover") => {
+                return self.execute_failover(request.protocol, reply_to(), |(old, new), out| {
+                    write_lines(&[format!("{new} has taken over from {old}")], out)
+                });
+            }
             [arg] if is_keyword(arg, "abort") => MetaRequest::Abort,
             [arg, args @ ..] if is_keyword(arg, "abandon") => {
                 return self.execute_abandon(&view, request, args, out, reply_to);
@@ -260,7 +266,7 @@ impl TopologyService {
             _ => {
                 return reply_error(
                     out,
-                    "ERR expected INIT, PLAN, COMMIT, ABORT, ABANDON, MERGE or STATUS",
+                    "ERR expected INIT, PLAN, COMMIT, ABORT, ABANDON, MERGE, FAILOVER or STATUS",
                 );
             }
         };

@@ -4,6 +4,7 @@
 pub(super) mod abandon;
 pub mod apply;
 pub mod commands;
+pub mod failover;
 pub mod join_settings;
 pub mod keyspaces;
 mod linear;

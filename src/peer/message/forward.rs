@@ -33,7 +33,7 @@ impl ForwardMode {
 ///  flags   1 RESP3   2 READONLY   4 part   8 fan-out   16 has R   32 has W   64 fallback
 ///          128 reforwarded
 ///  r       R, or 0; plus 128 for NO-TOUCH
-///  w       W, or 0
+///  w       W, or 0; plus 128 for a follower
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ForwardOptions {
@@ -46,7 +46,9 @@ pub struct ForwardOptions {
     /// Reads do not count as accesses. Sent only to peers that support pub/sub; older ones would
     /// read it as part of R.
     pub is_no_touch: bool,
-    /// The client's override of R, below 128.
+    /// It is returned unless the last [step](super::Message::ChainStep) may run.
+    pub is_follower: bool,
+    /// The client's override of R. Like that of W, it is sent as at most 127, which no N reaches.
     pub r: Option<u8>,
     /// The client's override of W.
     pub w: Option<u8>,
@@ -63,7 +65,9 @@ impl ForwardOptions {
             | u8::from(self.w.is_some()) << 5
             | u8::from(self.mode.is_fallback) << 6
             | u8::from(self.mode.is_reforwarded) << 7;
-        [flags, self.r.unwrap_or(0) | u8::from(self.is_no_touch) << 7, self.w.unwrap_or(0)]
+        let pack =
+            |count: Option<u8>, flag: bool| count.unwrap_or(0).min(127) | u8::from(flag) << 7;
+        [flags, pack(self.r, self.is_no_touch), pack(self.w, self.is_follower)]
     }
 
     #[inline]
@@ -79,8 +83,9 @@ impl ForwardOptions {
             is_resp3: has(0),
             is_readonly: has(1),
             is_no_touch: r >> 7 == 1,
+            is_follower: w >> 7 == 1,
             r: has(4).then_some(r & 127),
-            w: has(5).then_some(w),
+            w: has(5).then_some(w & 127),
         }
     }
 }
@@ -96,6 +101,8 @@ pub enum FwdStatus {
     Uncertain,
     /// It was blocked, or in a session, and will not run here: retry at the current coordinator.
     Unserved,
+    /// It is a follower that may not run yet. The reply is the request itself.
+    Returned,
 }
 
 impl FwdStatus {
@@ -105,6 +112,7 @@ impl FwdStatus {
             FwdStatus::NotRun => 1,
             FwdStatus::Uncertain => 2,
             FwdStatus::Unserved => 3,
+            FwdStatus::Returned => 4,
         }
     }
 
@@ -114,6 +122,7 @@ impl FwdStatus {
             1 => Ok(FwdStatus::NotRun),
             2 => Ok(FwdStatus::Uncertain),
             3 => Ok(FwdStatus::Unserved),
+            4 => Ok(FwdStatus::Returned),
             _ => Err(WireError::Malformed("status of a forwarded request")),
         }
     }

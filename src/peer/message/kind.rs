@@ -53,6 +53,7 @@ pub(super) const POP: u8 = 50;
 pub(super) const POLL: u8 = 51;
 pub(super) const VOTES: u8 = 52;
 pub(super) const KEY_COPY: u8 = 53;
+pub(super) const CHAIN_STEP: u8 = 54;
 pub(super) const EXPIRY_PROOF: u8 = 58;
 pub(super) const MEMBER_SETTINGS: u8 = 59;
 pub(super) const HISTORY: u8 = 62;

@@ -29,13 +29,7 @@ impl OwnedTestMessage {
                 request: bytes,
             },
             kind::FWD_REPLY => {
-                let mut statuses = [FwdStatus::Ok; 4];
-                statuses[1..].copy_from_slice(&[
-                    FwdStatus::NotRun,
-                    FwdStatus::Uncertain,
-                    FwdStatus::Unserved,
-                ]);
-                Message::FwdReply { id, status: statuses[a as usize % 4], reply: bytes }
+                Message::FwdReply { id, status: FwdStatus::from_code(a % 5).unwrap(), reply: bytes }
             }
             kind::CHECK => Message::Check { id, vnode, flags: a, digest: Digest(wide), key: bytes },
             kind::CHECK_REPLY => {
@@ -102,6 +96,7 @@ impl OwnedTestMessage {
                 wants_receipt: a & 1 == 1,
                 request: bytes,
             },
+            kind::CHAIN_STEP => Message::ChainStep { count: wide as u32 },
             kind::PINNED_ARGUMENT => {
                 Message::PinnedArgument { id, index: wide as u32, value: bytes }
             }
@@ -219,6 +214,7 @@ fn forward_options_match_golden_bytes() {
         (routed(ForwardMode { is_fallback: true, ..whole }), [64, 0, 0]),
         (routed(ForwardMode { is_reforwarded: true, ..whole }), [128, 0, 0]),
         (ForwardOptions { is_no_touch: true, ..none }, [0, 128, 0]),
+        (ForwardOptions { is_follower: true, w: Some(3), ..none }, [32, 0, 131]),
         (ForwardOptions { is_no_touch: true, r: Some(2), ..none }, [16, 130, 0]),
     ] {
         let message = Message::Fwd { id: 7, options, deadline_ms: 9, request: b"x" };
@@ -228,6 +224,25 @@ fn forward_options_match_golden_bytes() {
         assert_eq!(out[SIZE_PREFIX..], frame);
         assert_eq!(Message::decode(&frame), Ok(message));
     }
+}
+
+#[test]
+fn receipt_can_be_requested_in_an_encoded_frame() {
+    let [mut without, with] = [false, true].map(|wants_receipt| {
+        let (options, mut out) = (ForwardOptions::default(), BytesMut::new());
+        Message::SessionFwd {
+            id: 7,
+            options,
+            deadline_ms: 9,
+            session: 5,
+            wants_receipt,
+            request: b"x",
+        }
+        .encode(&mut out);
+        out
+    });
+    request_receipt(&mut without);
+    assert_eq!(without, with);
 }
 
 #[test]

@@ -54,6 +54,17 @@ impl Topology {
         Topology { layout, ..self }
     }
 
+    /// The replica that coordinates before all others while the ring is `together`.
+    pub fn preferred_coordinator(&self) -> Option<NodeId> {
+        self.preferred
+    }
+
+    /// The same version with another such replica, or with none. No placement changes.
+    #[must_use]
+    pub fn with_preferred_coordinator(self, preferred: Option<NodeId>) -> Topology {
+        Topology { preferred, ..self }
+    }
+
     /// Turns a first topology into that of a cluster founded with `--layout together`. With up to
     /// N nodes nothing needs recording, and the topology stays readable by earlier releases.
     #[must_use]

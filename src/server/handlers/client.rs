@@ -10,10 +10,13 @@ use kvorum_command::spec::error::subcommand_syntax_error;
 use kvorum_command::spec::handler;
 use kvorum_command::spec::parse::is_keyword;
 use kvorum_coordinator::blocked_queue::UnblockReason;
+use kvorum_node::common::clock;
 use kvorum_resp::reply::Reply;
+use kvorum_resp::value::RespValue;
 use kvorum_value::number::parse_strict_integer;
 
 use super::client_filter::{ClientFilter, FilterUse};
+use super::remote_clients::names_unreachable_client;
 use super::{ErrorLine, parse_timeout, syntax_error, tracking};
 use crate::Server;
 use crate::client_pause::PauseMode;
@@ -22,6 +25,10 @@ use crate::session::{ReplyMode, Session};
 
 /// Longer than any real pause, and small enough not to overflow the clock.
 const PAUSE_MAX: Duration = Duration::from_secs(1 << 32);
+
+/// The error if a peer has not confirmed its part of a request.
+const UNANSWERED: &str =
+    "UNCERTAIN a node has not answered; its clients may or may not be affected";
 
 /// The error for an invalid client name.
 pub(crate) const INVALID_NAME: &str =
@@ -37,6 +44,13 @@ pub(crate) fn run(
     out: &mut Reply,
 ) {
     session.set_last_command(spec.name);
+    let mut remote = session.remote_part.take();
+    if matches!(what, handler::Client::Kill | handler::Client::Unblock)
+        && names_unreachable_client(server, what, args)
+    {
+        remote.push(RespValue::Error(UNANSWERED.into()));
+    }
+    let remote = &remote[..];
     let done = match what {
         handler::Client::Id => {
             out.integer(session.client.id as i64);
@@ -62,25 +76,28 @@ pub(crate) fn run(
         }
         handler::Client::SetName => set_name(session, args, out),
         handler::Client::SetInfo => set_library(session, args, out),
-        handler::Client::List => list(server, session, args, out),
-        handler::Client::Kill => kill(server, session, args, out),
+        handler::Client::List => list(server, Some(session.client.id), args, remote, out),
+        handler::Client::Kill => kill(server, session, args, remote, out),
         handler::Client::Reply => reply(session, args, out),
-        handler::Client::Unblock => unblock(server, args, out),
+        handler::Client::Unblock => unblock(server, args)
+            .and_then(|own| remote_count(remote).map(|others| out.integer(own + others))),
         handler::Client::Caching => tracking::client_caching(session, args, out),
         handler::Client::GetRedir => {
             tracking::client_getredir(session, out);
             Ok(())
         }
-        handler::Client::Tracking => tracking::client_tracking(server, session, args, out),
+        handler::Client::Tracking => tracking::client_tracking(server, session, args, remote, out),
         handler::Client::TrackingInfo => {
             tracking::client_trackinginfo(session, out);
             Ok(())
         }
-        handler::Client::Pause => pause(server, session, args, out),
+        handler::Client::Pause => pause(server, args).and_then(|()| {
+            session.pause_mode = server.pauses.mode();
+            remote_count(remote).map(|_| out.ok())
+        }),
         handler::Client::Unpause => {
             server.pauses.end();
-            out.ok();
-            Ok(())
+            remote_count(remote).map(|_| out.ok())
         }
         handler::Client::NoEvict => {
             switch(args, out, |on| session.client.attributes.lock().no_evict = on)
@@ -140,12 +157,7 @@ fn switch(args: &[&[u8]], out: &mut Reply, set: impl FnOnce(bool)) -> Result<(),
     Ok(())
 }
 
-fn pause(
-    server: &Server,
-    session: &mut Session,
-    args: &[&[u8]],
-    out: &mut Reply,
-) -> Result<(), ErrorLine> {
+fn pause(server: &Server, args: &[&[u8]]) -> Result<(), ErrorLine> {
     let mode = match args[3..] {
         [] => PauseMode::All,
         [word] if is_keyword(word, "all") => PauseMode::All,
@@ -154,8 +166,6 @@ fn pause(
         _ => return Err(subcommand_syntax_error(args, "CLIENT")),
     };
     server.pauses.begin(mode, parse_timeout(args[2])?.min(PAUSE_MAX));
-    session.pause_mode = server.pauses.mode();
-    out.ok();
     Ok(())
 }
 
@@ -177,42 +187,92 @@ fn reply(session: &mut Session, args: &[&[u8]], out: &mut Reply) -> Result<(), E
     Ok(())
 }
 
-/// The clients that pass a filter, oldest first.
-fn select(server: &Server, session: &Session, filter: &ClientFilter<'_>) -> Vec<Arc<ClientInfo>> {
-    let mut clients = server.clients.all();
+/// Parses the filters of CLIENT LIST or CLIENT KILL.
+pub(super) fn parse_filter<'a>(
+    server: &Server,
+    usage: FilterUse,
+    args: &[&'a [u8]],
+) -> Result<ClientFilter<'a>, ErrorLine> {
+    match (usage, args) {
+        (FilterUse::Kill, [_, _, address]) => Ok(ClientFilter::of_address(address)),
+        _ => {
+            let (databases, users) = (server.settings().databases, server.node.access.table());
+            ClientFilter::parse(&args[2..], usage, databases, &users)
+        }
+    }
+}
+
+/// This node's clients that pass a filter, oldest first. `caller` is the id of the asking client.
+fn select(server: &Server, caller: Option<u64>, filter: &ClientFilter<'_>) -> Vec<Arc<ClientInfo>> {
+    let (mut clients, now) = (server.clients.all(), clock::now());
     clients.retain(|client| {
-        !(filter.skips_caller && client.id == session.client.id)
-            && filter.matches(client, session.batch.now())
+        !(filter.skips_caller && Some(client.id) == caller) && filter.matches(client, now)
     });
     clients
 }
 
-fn list(
+/// Runs a peer's request on this node's clients. One that changes them replies with their number.
+pub(super) fn run_on_local_clients(
     server: &Server,
-    session: &Session,
+    what: handler::Client,
     args: &[&[u8]],
     out: &mut Reply,
 ) -> Result<(), ErrorLine> {
-    let filter = ClientFilter::parse(
-        &args[2..],
-        FilterUse::List,
-        session.settings.databases,
-        &server.node.access.table(),
-    )?;
-    let mut clients = select(server, session, &filter);
-    clients.shared_sort_by_key(|client| filter.position_of(client));
-    let mut text = String::new();
-    for client in clients {
-        let current_args = if client.id == session.client.id { args } else { &[] };
-        text += &client.line(session.batch.now(), current_args);
-        text.push('\n');
-    }
-    out.verbatim(&text);
+    let count = match what {
+        handler::Client::List => return list(server, None, args, &[], out),
+        handler::Client::Kill => {
+            let clients = select(server, None, &parse_filter(server, FilterUse::Kill, args)?);
+            clients.iter().for_each(|client| client.request_close(CloseRequest::Kill));
+            clients.len() as i64
+        }
+        handler::Client::Unblock => unblock(server, args)?,
+        handler::Client::Pause => pause(server, args).map(|()| 0)?,
+        handler::Client::Unpause => {
+            server.pauses.end();
+            0
+        }
+        _ => return Err(syntax_error()),
+    };
+    out.integer(count);
     Ok(())
 }
 
-/// Runs CLIENT UNBLOCK: ends another client's blocking command with a timeout or an error.
-fn unblock(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLine> {
+/// The number of clients that the peers have changed.
+fn remote_count(remote: &[RespValue]) -> Result<i64, ErrorLine> {
+    let count = |reply: &RespValue| match reply {
+        RespValue::Integer(count) => Ok(*count),
+        RespValue::Error(_) => Err(UNANSWERED.into()),
+        _ => Ok(0),
+    };
+    remote.iter().map(count).sum()
+}
+
+/// Lists this node's clients, and those in the peers' replies. A silent peer's are left out.
+fn list(
+    server: &Server,
+    caller: Option<u64>,
+    args: &[&[u8]],
+    remote: &[RespValue],
+    out: &mut Reply,
+) -> Result<(), ErrorLine> {
+    let (filter, now) = (parse_filter(server, FilterUse::List, args)?, clock::now());
+    let describe = |client: &Arc<ClientInfo>| {
+        (client.id, client.line(now, if Some(client.id) == caller { args } else { &[] }))
+    };
+    let mut lines = Vec::from_iter(select(server, caller, &filter).iter().map(describe));
+    for reply in remote {
+        let RespValue::Bulk(listed) = reply else { continue };
+        let id_of = |line: &str| line.strip_prefix("id=")?.split(' ').next()?.parse().ok();
+        lines.extend(text(listed).lines().filter_map(|line| Some((id_of(line)?, line.to_owned()))));
+    }
+    let position = |id: u64| filter.ids()?.iter().position(|&other| other as u64 == id);
+    lines.shared_sort_by_key(|&(id, _)| (position(id), id));
+    out.verbatim(&lines.into_iter().map(|(_, line)| line + "\n").collect::<String>());
+    Ok(())
+}
+
+/// Ends another client's blocking command with a timeout or an error. Returns 1 if it had one.
+fn unblock(server: &Server, args: &[&[u8]]) -> Result<i64, ErrorLine> {
     let ending = match args[3..] {
         [] => UnblockReason::Timeout,
         [word] if is_keyword(word, "timeout") => UnblockReason::Timeout,
@@ -227,34 +287,26 @@ fn unblock(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), Error
     let client = u64::try_from(id).ok().and_then(|id| server.clients.find(id));
     let unblocked =
         client.is_some_and(|client| server.node.executor.unblock(&client.replies, ending));
-    out.integer(i64::from(unblocked));
-    Ok(())
+    Ok(unblocked.into())
 }
 
 fn kill(
     server: &Server,
     session: &mut Session,
     args: &[&[u8]],
+    remote: &[RespValue],
     out: &mut Reply,
 ) -> Result<(), ErrorLine> {
-    let is_old_form = args.len() == 3;
-    let filter = match is_old_form {
-        true => ClientFilter::of_address(args[2]),
-        false => ClientFilter::parse(
-            &args[2..],
-            FilterUse::Kill,
-            session.settings.databases,
-            &server.node.access.table(),
-        )?,
-    };
-    let clients = select(server, session, &filter);
+    let filter = parse_filter(server, FilterUse::Kill, args)?;
+    let clients = select(server, Some(session.client.id), &filter);
     for client in &clients {
         match client.id == session.client.id {
             true => session.closing = true,
             false => client.request_close(CloseRequest::Kill),
         }
     }
-    match (is_old_form, clients.len() as i64) {
+    let is_old_form = args.len() == 3;
+    match (is_old_form, clients.len() as i64 + remote_count(remote)?) {
         (true, 0) => return Err(b"ERR No such client".to_vec()),
         (true, _) => out.ok(),
         (false, killed) => out.integer(killed),

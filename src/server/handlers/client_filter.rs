@@ -115,10 +115,10 @@ impl<'a> ClientFilter<'a> {
             .all(|(property, is_wanted)| property.is_of(client, now) == *is_wanted)
     }
 
-    /// The position of a client among the requested ids, by which CLIENT LIST sorts.
-    pub(super) fn position_of(&self, client: &ClientInfo) -> Option<usize> {
-        self.conditions.iter().find_map(|(property, _)| match property {
-            ClientProperty::Id(ids) => ids.iter().position(|&id| id as u64 == client.id),
+    /// The ids that it asks for, if it does. CLIENT LIST keeps their order.
+    pub(super) fn ids(&self) -> Option<&[i64]> {
+        self.conditions.iter().find_map(|condition| match condition {
+            (ClientProperty::Id(ids), true) => Some(&ids[..]),
             _ => None,
         })
     }
@@ -248,10 +248,10 @@ mod tests {
         (attributes.readonly, attributes.no_touch) = (true, true);
         drop(attributes);
         for (filters, expected) in [
-            ("ID 1", true),
+            ("ID 65536", true),
             ("id 2", false),
-            ("id 3 1 type normal id 4", true),
-            ("not-id 3 1", false),
+            ("id 3 65536 type normal id 4", true),
+            ("not-id 3 65536", false),
             ("addr 127.0.0.1:5000 laddr 127.0.0.1:6379 user default ip 127.0.0.1", true),
             ("addr 127.0.0.1:5000 id 2", false),
             ("not-user default", false),

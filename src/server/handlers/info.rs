@@ -37,6 +37,7 @@ use super::sentinel;
 use crate::Server;
 use crate::client_registry::ClientInfo;
 use crate::identity::ServerIdentity;
+use crate::identity::member_roles::MemberRoles;
 use crate::identity::slot_map::replication_offset;
 use crate::origin::ListenerRole;
 use crate::stats::process;
@@ -51,7 +52,9 @@ pub(crate) fn run(
 ) {
     match what {
         Info::Time => time(out),
-        Info::Role if client.role == ListenerRole::Client => role(server, out),
+        Info::Role if client.role == ListenerRole::Client && !MemberRoles::is_cut_off(server) => {
+            role(server, out)
+        }
         Info::Role => sentinel::write_role(server, client, out),
         Info::Lolwut => lolwut(args, out),
         Info::Modules => write_module_list(out),
@@ -64,8 +67,8 @@ fn report_for_client(server: &Server, client: &ClientInfo, requested: &[&[u8]]) 
     let identity = ServerIdentity::of(server, client);
     let as_master = || report(server, identity, |name| is_requested(name, requested));
     match identity.role {
-        ListenerRole::Client => as_master(),
-        ListenerRole::Replica => {
+        ListenerRole::Client if !MemberRoles::is_cut_off(server) => as_master(),
+        ListenerRole::Client | ListenerRole::Replica => {
             as_master().replacen("role:master\r\n", &sentinel::replica_info(server, client), 1)
         }
         ListenerRole::Sentinel => sentinel::sentinel_info(server, client, requested),

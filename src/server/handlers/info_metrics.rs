@@ -50,9 +50,19 @@ pub enum Readiness {
     Loading,
     /// It is not ready for another reason.
     NotReady,
+    /// It is ready, but was asked whether it coordinates, and does not.
+    Forwarding,
 }
 
 impl Readiness {
+    /// What KV.READY COORDINATOR answers now.
+    pub fn of_coordinator(server: &Server) -> Readiness {
+        match Readiness::of(server) {
+            Readiness::Ready if !kv_status::is_coordinator(server) => Readiness::Forwarding,
+            other => other,
+        }
+    }
+
     /// What KV.READY answers now.
     pub fn of(server: &Server) -> Readiness {
         let mut reply = Reply::default();

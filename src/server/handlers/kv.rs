@@ -30,7 +30,13 @@ pub(crate) fn run(
         Kv::Backup(step) => kv_backup::run(server, session, step, args, out),
         Kv::Diagnose => kv_diagnose::run(server, session),
         Kv::Status => kv_status::run(server, out),
-        Kv::Ready => kv_status::ready(server, session.is_authenticated(), out),
+        Kv::Ready => match args[1..] {
+            [] => kv_status::ready(server, session.is_authenticated(), out),
+            [word] if is_keyword(word, "coordinator") => {
+                kv_status::ready_to_coordinate(server, session.is_authenticated(), out)
+            }
+            _ => out.error(CommandError::Syntax.line()),
+        },
         Kv::Report(report) => kv_report::run(server, session, report, args),
         Kv::Ring => kv_ring::run(server, out),
         Kv::Explain => explain(server, session, spec, args, out),

@@ -15,6 +15,7 @@ use kvorum_metrics::latency_buckets::BOUNDS_NS;
 use kvorum_node::backup;
 use kvorum_node::common::reply_queue::ReplyBytes;
 use kvorum_node::common::{Submitted, clock};
+use kvorum_node::topology::failover::{LINKS_REPORT_KIND, TRANSFER_REPORT_KIND};
 use kvorum_resp::decode::decode;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::value::{self, RespValue};
@@ -63,6 +64,12 @@ pub(crate) fn install(server: &Arc<Server>) {
             return Box::pin(
                 writer.server.node.backups.clone().answer_backup_request(key.to_vec()),
             );
+        }
+        if kind == LINKS_REPORT_KIND {
+            return Box::pin(std::future::ready(writer.server.node.topology.reachable_members()));
+        }
+        if kind == TRANSFER_REPORT_KIND {
+            return Box::pin(writer.server.node.topology.clone().answer_transfer_request());
         }
         if kind == kv_diagnose::REPORT_KIND {
             return Box::pin(kv_diagnose::write_report(writer.server.clone()));

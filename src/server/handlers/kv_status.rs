@@ -3,7 +3,7 @@
 //! Each node has its own failure detector, so two nodes may disagree about a third. Showing that is
 //! the command's purpose.
 
-use kvorum_base::id::NodeId;
+use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_membership::heartbeat::GossipReport;
 use kvorum_membership::usage::MemberUsage;
 use kvorum_node::cluster::members::state_name;
@@ -77,6 +77,23 @@ pub(crate) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
         }
         Some(_) => out.error("NOTREADY authenticate to see the reason"),
     }
+}
+
+/// KV.READY COORDINATOR: the same, but only if the node would not forward their requests.
+pub(crate) fn ready_to_coordinate(server: &Server, is_authenticated: bool, out: &mut Reply) {
+    let mark = out.bytes.len();
+    ready(server, is_authenticated, out);
+    if out.bytes[mark] == b'+' && !is_coordinator(server) {
+        out.bytes.truncate(mark);
+        out.error("NOTREADY this node does not coordinate");
+    }
+}
+
+/// Whether this node coordinates or leads any vnode of the default keyspace.
+pub(super) fn is_coordinator(server: &Server) -> bool {
+    let (node, me) = (&server.node, Some(server.node.cluster.id()));
+    let mut vnodes = (0..node.cluster.topology().main_vnodes()).map(VnodeId);
+    vnodes.any(|vnode| node.executor.router.locator.leader_or_coordinator(vnode) == me)
 }
 
 /// Replaces line breaks, which would end the reply or start a new field.

@@ -22,6 +22,7 @@ pub(super) mod monitor;
 mod pause;
 pub(super) mod persistence;
 pub(super) mod pubsub;
+pub(super) mod remote_clients;
 pub(super) mod scripting;
 pub(super) mod sentinel;
 pub(super) mod sentinel_events;

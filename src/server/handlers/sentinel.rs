@@ -20,6 +20,8 @@ use crate::identity::address_book::AddressBook;
 use crate::identity::member_roles::MemberRoles;
 use crate::identity::slot_map::replication_offset;
 use crate::origin::ListenerRole;
+use crate::session::Session;
+use crate::session::flow_control::ExpectedReply;
 
 /// One member as one client sees it.
 #[derive(Debug)]
@@ -211,12 +213,12 @@ fn write_instances(all: impl Iterator<Item = InstanceFields>, out: &mut Reply) {
 /// Runs one of SENTINEL's subcommands.
 pub(crate) fn run(
     server: &Server,
-    client: &ClientInfo,
+    session: &mut Session,
     what: Sentinel,
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    let view = SentinelView::current(server, client);
+    let view = SentinelView::current(server, &session.client);
     let is_known = args.get(2).is_none_or(|name| *name == view.name.as_bytes());
     match what {
         Sentinel::MasterAddress => match view.master().filter(|_| is_known) {
@@ -228,6 +230,7 @@ pub(crate) fn run(
             None => out.null_array(),
         },
         _ if !is_known => out.error("ERR No such master with that name"),
+        Sentinel::Failover => fail_over(server, session, out),
         Sentinel::Master => write_instance(&view.master_fields(), out),
         Sentinel::Masters => write_instances(std::iter::once(view.master_fields()), out),
         Sentinel::Replicas => {
@@ -251,7 +254,21 @@ pub(crate) fn run(
     }
 }
 
-/// ROLE on the Sentinel port or the replica port.
+fn fail_over(server: &Server, session: &mut Session, out: &mut Reply) {
+    let is_unprotected =
+        session.role == ListenerRole::Sentinel && session.settings.sentinel_password.is_none();
+    if is_unprotected && !server.node.access.table().is_default_open() {
+        return out.error(
+            "NOPERM this port has no sentinel-password: send SENTINEL FAILOVER to the client port",
+        );
+    }
+    let outcome =
+        server.node.topology.execute_sentinel_failover(session.protocol, &session.replies);
+    session.order.record_barrier(session.pending);
+    session.track_pending(outcome.into(), ExpectedReply::Read);
+}
+
+/// ROLE on the Sentinel port or the replica port, or of a node that is cut off.
 pub(super) fn write_role(server: &Server, client: &ClientInfo, out: &mut Reply) {
     let view = SentinelView::current(server, client);
     if client.role == ListenerRole::Sentinel {
@@ -269,7 +286,7 @@ pub(super) fn write_role(server: &Server, client: &ClientInfo, out: &mut Reply) 
     out.integer(view.offset);
 }
 
-/// The lines of INFO that replace `role:master` on the replica port.
+/// The lines of INFO that replace `role:master` on the replica port, or on a node that is cut off.
 pub(super) fn replica_info(server: &Server, client: &ClientInfo) -> String {
     let view = SentinelView::current(server, client);
     let Address { host, port } = &view.shown_master().address;

@@ -5,18 +5,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_node::pubsub::redirect::Listener;
 use kvorum_node::pubsub::tracking::{Tracker, TrackerOptions};
 use kvorum_resp::reply::Reply;
+use kvorum_resp::value::RespValue;
 
 use super::{ErrorLine, syntax_error};
 use crate::Server;
-use crate::client_registry::ClientInfo;
+use crate::client_registry::node_of_client;
 use crate::session::Session;
 use crate::session::tracking::{TrackingMode, TrackingState};
 
 #[derive(Default)]
 struct TrackingOptions {
-    redirect: Option<Arc<ClientInfo>>,
+    redirect: Option<(u64, Listener)>,
     prefixes: Vec<Bytes>,
     is_broadcast: bool,
     opt_in: bool,
@@ -25,7 +27,11 @@ struct TrackingOptions {
 }
 
 impl TrackingOptions {
-    fn parse(server: &Server, mut words: &[&[u8]]) -> Result<TrackingOptions, ErrorLine> {
+    fn parse(
+        server: &Server,
+        mut words: &[&[u8]],
+        remote: &[RespValue],
+    ) -> Result<TrackingOptions, ErrorLine> {
         let mut options = TrackingOptions::default();
         while let [word, rest @ ..] = words {
             words = rest;
@@ -37,8 +43,8 @@ impl TrackingOptions {
                         );
                     }
                     let id = parse_i64(id).map_err(|error| error.line())?;
-                    options.redirect =
-                        u64::try_from(id).ok().and_then(|id| server.clients.find(id));
+                    let find = |id| Some((id, find_listener(server, id, remote)?));
+                    options.redirect = u64::try_from(id).ok().and_then(find);
                     if options.redirect.is_none() {
                         return Err(
                             b"ERR The client ID you want redirect to does not exist".to_vec()
@@ -101,6 +107,18 @@ impl TrackingOptions {
     }
 }
 
+/// The client `id`. `remote` has the line that its node lists for it. Inside MULTI no node is asked,
+/// and a client that has gone shows as a broken redirect.
+fn find_listener(server: &Server, id: u64, remote: &[RespValue]) -> Option<Listener> {
+    if let Some(client) = server.clients.find(id) {
+        client.request_pushes();
+        return Some(Listener::Local(client.replies.clone()));
+    }
+    let is_listed = |reply: &RespValue| matches!(reply, RespValue::Bulk(line) if !line.is_empty());
+    let listener = server.node.pubsub.remote_listener(node_of_client(id));
+    listener.filter(|_| remote.iter().all(is_listed))
+}
+
 /// Rejects overlapping prefixes, whose keys would be invalidated twice.
 fn check_prefixes(old: &[Bytes], new: &[Bytes]) -> Result<(), ErrorLine> {
     let overlap = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
@@ -132,9 +150,10 @@ pub(crate) fn client_tracking(
     server: &Server,
     session: &mut Session,
     args: &[&[u8]],
+    remote: &[RespValue],
     out: &mut Reply,
 ) -> Result<(), ErrorLine> {
-    let options = TrackingOptions::parse(server, &args[3..])?;
+    let options = TrackingOptions::parse(server, &args[3..], remote)?;
     match args[2] {
         word if is_keyword(word, "on") => {
             options.check(session.tracking.as_deref())?;
@@ -253,11 +272,7 @@ impl Session {
         let mode = options.mode();
         // In RESP2 too, because the client may switch to RESP3 later.
         self.enable_pushes();
-        let redirect = options.redirect.map(|target| {
-            target.request_pushes();
-            (target.id, target.replies.clone())
-        });
-        let user = self.login.restricted_user().cloned();
+        let (redirect, user) = (options.redirect, self.login.restricted_user().cloned());
         let options = TrackerOptions { redirect, prefixes, is_noloop: options.no_loop, user };
         let tracker = match self.tracking.take() {
             Some(before) => {
@@ -271,6 +286,7 @@ impl Session {
                 tracker
             }
         };
+        server.node.pubsub.announce_redirect(&tracker);
         self.tracking = Some(Box::new(TrackingState {
             tracker,
             mode,

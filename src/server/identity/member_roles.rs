@@ -37,6 +37,15 @@ impl MemberRoles {
         MemberRoles { members, master }
     }
 
+    /// Whether this node can neither serve nor reach a node that can. It then calls itself a replica
+    /// without a master, so that a load balancer's check for `role:master` fails.
+    pub(crate) fn is_cut_off(server: &Server) -> bool {
+        let node = &server.node;
+        !node.executor.local.is_single_node()
+            && !node.engine.is_loading()
+            && MemberRoles::read(server).master.is_none()
+    }
+
     /// The member that a client at `ip` is shown as the only master of a sharded cluster.
     /// Rendezvous hashing spreads the clients' hosts over the nodes of this region, and keeps each
     /// at its node. `None` if this node sees no such member: it must not name itself, for it may

@@ -8,8 +8,8 @@
 //! | `Cluster` | layout `spread` | `cluster` | each coordinator is a master |
 //! | `Sentinel` | the Sentinel port | `sentinel` | unknown |
 //!
-//! A connection's own role depends only on its port: every node accepts writes, so it is a master
-//! on the client port.
+//! A connection's own role depends on its port: every node accepts writes, so it is a master on the
+//! client port, unless it is [cut off](member_roles::MemberRoles::is_cut_off).
 
 pub(super) mod address_book;
 mod libraries;

@@ -64,7 +64,8 @@ impl Session {
     }
 }
 
-/// Whether a command neither reveals nor changes data, settings or other clients.
+/// Whether a command neither reveals nor changes data, settings or other clients. SENTINEL FAILOVER
+/// checks more.
 #[cold]
 fn is_allowed_on_sentinel_port(spec: &Spec) -> bool {
     use Connection::{Auth, Echo, Hello, Ping, Quit, Reset};

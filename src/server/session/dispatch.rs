@@ -155,6 +155,13 @@ impl Session {
                 && server.node.executor.groups.is_any();
     }
 
+    /// The same for a request that may be a read.
+    pub(super) fn record_write(&mut self, server: &Server, request: &Request<'_>) {
+        if request.spec.flags.has(Flag::Write) {
+            self.record_w(server, request);
+        }
+    }
+
     /// Whether WAITAOF must count the disks of the `linear` groups.
     pub(crate) fn may_have_written_linear(&self, server: &Server) -> bool {
         self.wrote_linear || server.node.cluster.is_default_linear()
@@ -344,9 +351,7 @@ impl Session {
     ) {
         let Request { spec, args, .. } = *request;
         self.run.expire_permits();
-        if spec.flags.has(Flag::Write) {
-            self.record_w(server, request);
-        }
+        self.record_write(server, request);
         let routes_version = server.node.cluster.version();
         if matches!(spec.run, ExecKind::FanOut(_)) {
             // The console shows the whole cluster.
@@ -422,7 +427,7 @@ impl Session {
             SessionCommand::Introspect(what) => introspect::run(what, args, out),
             SessionCommand::Config(what) => config::run(server, self, what, args, out),
             SessionCommand::Cluster(what) => cluster::run(server, self, what, args, out),
-            SessionCommand::Sentinel(what) => sentinel::run(server, &self.client, what, args, out),
+            SessionCommand::Sentinel(what) => sentinel::run(server, self, what, args, out),
             SessionCommand::Info(what) => info::run(server, &self.client, what, args, out),
             SessionCommand::Persistence(what) => persistence::run(server, self, what, args, out),
             SessionCommand::Kv(what) => kv::run(server, self, what, spec, args, out),
@@ -439,7 +444,7 @@ impl Session {
     }
 
     /// Records a request whose reply comes later, if later ones may have to wait for it.
-    fn record_order(
+    pub(super) fn record_order(
         &mut self,
         server: &Server,
         request: &Request<'_>,
@@ -448,6 +453,7 @@ impl Session {
     ) {
         let Request { spec, args, slot, quorum_override: ordered, readonly, .. } = *request;
         if progress.is_barrier {
+            self.batch.chain.close();
             return self.order.record_barrier(self.pending);
         }
         let cluster = &server.node.cluster;
@@ -457,6 +463,9 @@ impl Session {
             && (cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1));
         if progress.has_run && !asks_replicas {
             return;
+        }
+        if asks_replicas || !progress.is_in_chain {
+            self.batch.chain.close();
         }
         // A later read runs on this replica under READONLY, or if it also names a `quorum` key.
         let is_fifo = is_linear || !asks_replicas && !readonly && !cluster.strictest().is_strict();
@@ -499,8 +508,27 @@ impl Session {
         {
             return self.must_follow(server, spec, args, SentAs::Unordered);
         }
-        let is_unordered =
-            self.quorum_override != QuorumOverride::default() || may_run_whole(server, spec, args);
+        self.must_follow_alone(server, spec, args, self.quorum_override)
+    }
+
+    /// The same for a follower that has come back.
+    pub(super) fn must_wait(&self, server: &Server, request: &Request<'_>) -> bool {
+        let Request { spec, args, quorum_override, .. } = *request;
+        let executor = &server.node.executor;
+        let is_one_step =
+            spec.has_one_key(args) || executor.local.is_together() && !executor.groups.has_shards();
+        !self.order.is_empty()
+            && (!is_one_step || self.must_follow_alone(server, spec, args, quorum_override))
+    }
+
+    fn must_follow_alone(
+        &self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        quorum: QuorumOverride,
+    ) -> bool {
+        let is_unordered = quorum != QuorumOverride::default() || may_run_whole(server, spec, args);
         self.must_follow(server, spec, args, SentAs::alone(is_unordered))
     }
 

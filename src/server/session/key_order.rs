@@ -13,6 +13,7 @@
 //! | a write after writes, or a read after reads, of one key at level `quorum` | the node that runs both orders them by key |
 //!
 //! The last four hold only while the routes stay as they were when the earlier request was sent.
+//! A request that would wait may be sent in a [chain](super::chain) instead.
 
 use super::subscriptions::is_publish;
 use kvorum_base::hash::{HashSeed, PrehashedMap};
@@ -75,6 +76,11 @@ impl RequestScope {
             _ => RequestScope::Everything,
         }
     }
+}
+
+/// Whether a request touches nothing that an in-flight request does.
+pub(super) fn is_connection_only(spec: &Spec, args: &[&[u8]]) -> bool {
+    RequestScope::of(spec, args) == RequestScope::Connection
 }
 
 /// Whether every command of the transaction with these arguments names all its keys. Its messages
@@ -231,6 +237,13 @@ impl KeyOrder {
     pub(crate) fn record_barrier(&mut self, pending: usize) {
         let position = Some(self.completed + pending as u64);
         (self.any, self.last) = (position, position);
+    }
+
+    /// Forgets the keys of the requests so far, because their [chain](super::chain) orders them.
+    pub(crate) fn begin_step(&mut self) {
+        self.any = None;
+        self.keys.clear();
+        self.reads.clear();
     }
 
     /// Records that `count` replies were delivered and `pending` remain.

@@ -167,6 +167,7 @@ impl Session {
         }
         let Some(newer) = table.find_same(&user.name, earlier).cloned() else { return false };
         let has_changed = newer != *user;
+        self.followers.has_user_changed |= has_changed && self.followers.is_any;
         if *state == LoginState::Anonymous && !earlier.is_current() {
             let certificate_user = self.login.certificate_user.take();
             self.log_in_implicitly(server, certificate_user);

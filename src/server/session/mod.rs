@@ -12,10 +12,11 @@
 //! ```
 //!
 //! Invariants: a later reply is never written before an earlier one. The session waits in one
-//! place, for every event that can come next.
+//! place, for every event that can come next. What a client has sent runs, although it has gone.
 
 pub mod admission;
 mod audit;
+mod chain;
 pub(super) mod command_stats;
 pub(super) mod dispatch;
 pub(super) mod flow_control;
@@ -25,6 +26,7 @@ mod look_ahead;
 pub(super) mod multi;
 pub(super) mod pipeline;
 mod precheck;
+pub(super) mod remote_part;
 pub(super) mod script_fetch;
 mod subscription_wait;
 pub(super) mod subscriptions;
@@ -42,6 +44,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
+use kvorum_base::unlikely;
 use kvorum_command::args::blocking::is_null_reply;
 use kvorum_command::spec::handler::BackupStep;
 use kvorum_config::settings::Settings;
@@ -73,6 +76,7 @@ use login::Login;
 use multi::MultiState;
 use pipeline::{StopReason, WRITE_EARLY};
 use precheck::PrecheckedRun;
+use remote_part::RemotePart;
 use script_fetch::ScriptFetch;
 use subscriptions::Subscriptions;
 use tracking::TrackingState;
@@ -143,6 +147,7 @@ pub(super) struct Session {
     pub(super) reply_mode: ReplyMode,
     pub(super) multi: MultiState,
     pub(super) script_fetch: ScriptFetch,
+    pub(super) remote_part: RemotePart,
     pub(super) subscriptions: Subscriptions,
     pub(super) sync_options: SyncOptions,
     /// Passes KV.BACKUP to the task that runs it.
@@ -173,8 +178,11 @@ pub(super) struct Session {
     coalesces_until: Option<Instant>,
     /// Whether the client has closed its sending half. It may still read.
     is_read_closed: bool,
+    /// Whether it can read no more. What it has sent still runs, and the replies are dropped.
+    is_write_closed: bool,
     /// The in-flight requests that later ones may have to wait for.
     pub(super) order: KeyOrder,
+    followers: chain::PendingFollowers,
     prechecked: PrecheckedRun,
     run: Run,
     /// Set while the last request is a blocking command. Nothing else runs until it is answered.
@@ -261,6 +269,8 @@ pub(super) async fn run(
     let outcome = unless_killed(&client, session.run_loop(&server, &mut stream, input)).await;
     // What follows may wait for a stalled disk.
     let stream = Some(stream).filter(|_| !server.node.may_reject_clients());
+    // Those that come back now are dropped, like requests that it has not begun.
+    session.followers.is_any = false;
     session.unsubscribe_all(&server);
     session.stop_monitor(&server);
     session.stop_tracking(&server);
@@ -364,6 +374,7 @@ impl Session {
             reply_mode: ReplyMode::On,
             multi: MultiState::default(),
             script_fetch: ScriptFetch::default(),
+            remote_part: RemotePart::None,
             subscriptions: Subscriptions::default(),
             sync_options: SyncOptions::default(),
             backup: None,
@@ -382,7 +393,9 @@ impl Session {
             write_at: WRITE_EARLY,
             coalesces_until: None,
             is_read_closed: false,
+            is_write_closed: false,
             order: KeyOrder::default(),
+            followers: chain::PendingFollowers::default(),
             prechecked: PrecheckedRun::default(),
             run: Run::default(),
             timer: CommandTimer::default(),
@@ -424,6 +437,14 @@ impl Session {
             if !self.refresh_user(server) {
                 return self.close_revoked(server, writer, &mut out).await;
             }
+            if unlikely!(self.followers.is_any) && self.route_returned(server) {
+                server
+                    .node
+                    .executor
+                    .commit_batch(&mut self.batch)
+                    .await
+                    .map_err(io::Error::other)?;
+            }
             if self.can_resume(server, reason, input.len(), out.bytes.len()) {
                 let input_size = input.len();
                 if self.accepts_pushes && self.pending == 0 {
@@ -451,6 +472,9 @@ impl Session {
                         continue;
                     }
                 }
+                if unlikely!(self.is_read_closed) {
+                    self.end_blocking_of_closed(server);
+                }
                 if self.pending == 0 || !self.should_coalesce(&out) {
                     self.write(server, writer, &mut out)?;
                 }
@@ -464,6 +488,10 @@ impl Session {
             let is_answered = self.pending == 0 && out.bytes.is_empty();
             if is_answered && (self.is_read_closed || reason == StopReason::Close) {
                 return writer.shutdown().await;
+            }
+            let is_gone = self.is_read_closed && self.is_write_closed;
+            if is_gone && reason == StopReason::Drained && !self.followers.is_any {
+                return Ok(());
             }
             let reads = self.should_read(reason);
             if reads {
@@ -486,12 +514,15 @@ impl Session {
             let event = tokio::select! {
                 biased;
                 writable = poll_fn(|context| writer.poll_writable(context)), if writes => {
-                    writable?;
+                    self.is_write_closed |= writable.is_err();
                     SessionEvent::Writable
                 }
-                read = reader.read_buf(&mut input), if reads => SessionEvent::Read(read?),
+                read = reader.read_buf(&mut input), if reads => {
+                    self.is_write_closed |= read.is_err();
+                    SessionEvent::Read(read.unwrap_or(0))
+                }
                 () = server.node.replication.wait_out_backpressure(backpressure_size), if backpressure_size > 0 => SessionEvent::Resumed,
-                () = server.pauses.wait_for_end(&client), if reason == StopReason::ClientPause => SessionEvent::Resumed,
+                () = server.pauses.wait_for_end(&client), if reason == StopReason::ClientPause || self.followers.is_paused => SessionEvent::Resumed,
                 () = replies.ready(), if self.pending > 0 || self.accepts_pushes => SessionEvent::Ready,
                 () = client.pushes_requested(), if !self.accepts_pushes => SessionEvent::PushesRequested,
                 () = self.login.changed(server) => SessionEvent::Resumed,
@@ -521,12 +552,9 @@ impl Session {
                     }
                 }
                 SessionEvent::Read(0) => {
-                    // The client has finished sending but may still read. End its blocking command.
+                    // The client has finished sending but may still read.
                     self.is_read_closed = true;
-                    if self.blocked.is_some() {
-                        self.blocked = Some(BlockingWait { until: None });
-                        server.node.executor.unblock(&replies, UnblockReason::Disconnected);
-                    }
+                    self.end_blocking_of_closed(server);
                 }
                 SessionEvent::Read(count) => {
                     let metrics = server.node.metrics();
@@ -625,12 +653,24 @@ impl Session {
         if self.pending == 0 {
             self.blocked = None;
             self.may_publish = false;
+            self.followers = chain::PendingFollowers::default();
             self.is_changing_users = false;
         }
     }
 
+    /// Ends the blocking command of a client that has finished sending.
+    fn end_blocking_of_closed(&mut self, server: &Server) {
+        if let Some(blocked) = &mut self.blocked {
+            blocked.until = None;
+            server.node.executor.unblock(&self.replies, UnblockReason::Disconnected);
+        }
+    }
+
     fn idle_limit(&self, reason: StopReason) -> Option<Duration> {
-        let waits = self.blocked.is_some() || self.subscriptions.is_any() || self.is_monitor;
+        let waits = self.blocked.is_some()
+            || self.subscriptions.is_any()
+            || self.is_monitor
+            || self.followers.is_paused;
         self.settings.timeout.filter(|_| !waits && reason != StopReason::ClientPause)
     }
 
@@ -670,6 +710,10 @@ impl Session {
         }
         let metrics = server.node.metrics();
         while !out.bytes.is_empty() {
+            if self.is_write_closed {
+                out.bytes.clear();
+                break;
+            }
             match writer.try_write(&out.bytes) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(count) => {
@@ -678,7 +722,10 @@ impl Session {
                     out.bytes.advance(count);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Err(error),
+                Err(error) => {
+                    debug!(client = self.client.id, %error, "cannot write; dropping the replies");
+                    self.is_write_closed = true;
+                }
             }
         }
         self.client.unread.store(out.bytes.len() as u64, Ordering::Relaxed);
@@ -717,6 +764,10 @@ impl Session {
         let _ = timeout(DRAIN_TIMEOUT, async {
             self.drain(server, out);
             while self.pending > usize::from(self.blocked.is_some()) && !self.replies.is_lost() {
+                if self.followers.is_any && self.route_returned(server) {
+                    // On failure the requests are answered with errors.
+                    let _ = server.node.executor.commit_batch(&mut self.batch).await;
+                }
                 self.replies.ready().await;
                 self.drain(server, out);
             }

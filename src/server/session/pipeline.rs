@@ -18,7 +18,7 @@ use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_node::request::run::Run;
 use kvorum_resp::reply::Reply;
 use kvorum_resp::scanner::RequestScanner;
-use kvorum_runtime::warn;
+use kvorum_runtime::{busy_period, warn};
 
 use super::Session;
 use super::flow_control::{ExpectedReply, announced_reply_size};
@@ -74,7 +74,11 @@ impl Session {
             self.settings = server.settings();
             self.replies.set_closes_if_lost(self.settings.uncertain_closes);
         }
+        busy_period::record_batch(self);
         server.node.executor.begin(&mut self.batch);
+        if self.order.is_empty() {
+            self.batch.chain.open();
+        }
         self.begin_measuring();
         self.pause_mode = server.pauses.mode();
         // Replies still unwritten from earlier batches do not count against this one.
@@ -115,6 +119,7 @@ impl Session {
             *scanner = RequestScanner::new();
         }
         self.run = Run::default();
+        self.end_chain();
         input.advance(consumed);
         self.end_measuring(server);
         debug_assert!(
@@ -224,7 +229,10 @@ impl Session {
         if server.node.replication.has_backpressure(size) {
             return Some(StopReason::Backpressure(size));
         }
-        if self.conflicts(server, request) {
+        let conflicts = self.conflicts(server, request);
+        if unlikely!(conflicts || self.batch.chain.is_following())
+            && !self.joins_chain(server, request, conflicts)
+        {
             return Some(StopReason::AwaitReplies);
         }
         if let Ok(spec @ Spec { run: ExecKind::Session(_), .. }) = spec

@@ -72,6 +72,9 @@ impl Session {
         let may_fetch = match command {
             SessionCommand::Script(_) => !server.node.executor.local.is_single_node(),
             SessionCommand::Function(_) | SessionCommand::Persistence(_) => true,
+            SessionCommand::Client(what) => {
+                return self.query_peer_clients(server, (spec, what), args);
+            }
             SessionCommand::Transaction(_) => self.multi.has_session_commands(),
             _ => false,
         };

@@ -53,7 +53,7 @@ impl<'s> SubscriptionWait<'s> {
                 biased;
                 () = synced => self.synced = None,
                 read = reader.read_buf(input), if may_read => {
-                    let count = read?;
+                    let count = read.unwrap_or(0);
                     if count > 0 {
                         server.node.metrics().total_net_input_bytes.add(count as u64);
                         server.node.metrics().total_reads_processed.bump();

@@ -6,5 +6,6 @@ mod cluster_clients;
 mod databases;
 mod functions;
 mod keyspace_events;
+mod remote_clients;
 mod streams;
 mod tracking;

@@ -4,6 +4,7 @@
 //! No periodic exchange runs here, because that would repair what a missing rule has caused.
 
 mod blocking_pops;
+mod chains;
 mod clocks;
 mod damage;
 mod damaged_pages;
@@ -26,6 +27,7 @@ mod multi_key;
 mod names;
 mod omissions;
 mod parallel_merges;
+mod planned_failover;
 mod quorums;
 mod regions;
 mod surviving_copies;

@@ -17,7 +17,7 @@ use std::task::{Poll, Waker};
 
 use kvorum_metrics::thread_slot::thread_slot;
 use kvorum_runtime::lock::Mutex;
-use kvorum_runtime::task::yield_to_queue;
+use kvorum_runtime::task::yield_to_connections;
 
 /// Groups per log. Additional threads share groups.
 const GROUPS: usize = 16;
@@ -62,7 +62,7 @@ impl CommitGroups {
             Poll::Ready(Some(LeaderGuard(group)))
         });
         let lead = lead.await?;
-        yield_to_queue().await;
+        yield_to_connections().await;
         Some(lead)
     }
 }
@@ -101,12 +101,25 @@ mod tests {
         }
     }
 
+    /// Makes it look as if this thread served two connections.
+    fn share_thread() {
+        [0u8; 2].iter().for_each(kvorum_runtime::busy_period::record_batch);
+    }
+
+    #[test]
+    fn leader_of_a_lone_connection_does_not_yield() {
+        let groups = CommitGroups::default();
+        let leader = pin!(groups.become_leader(|| false));
+        assert!(!is_pending(&leader.poll(&mut Context::from_waker(Waker::noop()))));
+    }
+
     fn is_pending<T>(poll: &Poll<T>) -> bool {
         matches!(poll, Poll::Pending)
     }
 
     #[test]
     fn leader_yields_then_wakes_followers() {
+        share_thread();
         let (groups, done) = (CommitGroups::default(), AtomicBool::new(false));
         let is_done = || done.load(Ordering::Relaxed);
         let wakes = [Arc::new(WakeCounter::default()), Arc::new(WakeCounter::default())];
@@ -130,6 +143,7 @@ mod tests {
 
     #[test]
     fn cancelled_leader_hands_over_to_follower() {
+        share_thread();
         let groups = CommitGroups::default();
         let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(wakes.clone());

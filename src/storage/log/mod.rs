@@ -306,8 +306,13 @@ impl Log {
         commit.raise(self.lane(vnode), self.appended[vnode.index()].load(Ordering::Acquire));
     }
 
-    /// The same for a caller that has only read `key`, or else any keys. It does not wait for a
-    /// failed write that changes none of them. That takes a lock, so it is for a log that
+    /// The same for all vnodes.
+    pub fn extend_commit_to_all(&self, commit: &mut CommitPoint) {
+        self.core.lanes.iter().enumerate().for_each(|(at, lane)| commit.raise(at, lane.appended()));
+    }
+
+    /// Like [`Log::extend_commit`], for a caller that has only read `key`, or else any keys. It does
+    /// not wait for a failed write that changes none of them. That takes a lock, so it is for a log that
     /// [has a fault](Log::has_fault).
     pub fn extend_commit_to_key(
         &self,

@@ -82,6 +82,7 @@ pub(crate) mod packed_change;
 pub mod page_file;
 mod plain_tombstone;
 pub mod point_in_time;
+mod published;
 mod replay_spill;
 mod shard_pair;
 mod shared_string;
@@ -183,8 +184,7 @@ pub struct Store {
     has_all_members: AtomicBool,
     /// Whether this node is the only one in the cluster: see [`single_node`].
     is_single_node: AtomicBool,
-    /// What each vnode had after its last change, for callers that must not take a lock.
-    published: Box<[PublishedState]>,
+    published: published::PublishedCounters,
     seed: HashSeed,
     token_signer: TokenSigner,
     /// The members of the cluster, this node first.
@@ -240,29 +240,6 @@ impl<T> Deref for CacheAligned<T> {
     }
 }
 
-/// The part of a [`VnodeState`] that is read without its lock.
-#[derive(Debug, Default)]
-struct PublishedState {
-    hlc: AtomicU64,
-    live: AtomicUsize,
-}
-
-impl PublishedState {
-    #[inline]
-    fn update(&self, state: &VnodeState) {
-        let is_exact = state.other_databases.is_empty() && !state.gc.has_expired_keys();
-        self.hlc.store(state.hlc.0, Ordering::Relaxed);
-        self.live.store(if is_exact { state.live } else { usize::MAX }, Ordering::Relaxed);
-    }
-
-    /// The number of keys with a value, if all are in the first database and none waits for its
-    /// removal after expiry.
-    #[inline]
-    fn live(&self) -> Option<usize> {
-        Some(self.live.load(Ordering::Relaxed)).filter(|&live| live != usize::MAX)
-    }
-}
-
 /// Counters of one vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VnodeCounts {
@@ -304,7 +281,7 @@ impl Store {
             is_single_node: AtomicBool::new(false),
             unreplicated_vnodes: AtomicU32::new(0),
             copied_bytes: AtomicU64::new(0),
-            published: (0..vnodes).map(|_| PublishedState::default()).collect(),
+            published: published::PublishedCounters::new(vnodes),
             seed,
             token_signer: TokenSigner::new(seed),
             members: Mutex::default(),
@@ -575,14 +552,13 @@ impl Store {
         #[cfg(any(test, feature = "simulation"))]
         overflow::eager_moves::before_unlock(keys);
         state.observer.before_unlock(vnode);
-        self.published[vnode.index()].update(&state);
+        self.published.add_to_total(self.published.update(vnode, &state));
         done
     }
 
     /// The highest timestamp that any completed change has issued or seen. Takes no lock.
     pub fn ceiling(&self) -> Hlc {
-        let all = self.published.iter().map(|state| Hlc(state.hlc.load(Ordering::Relaxed)));
-        all.max().unwrap_or_default()
+        self.published.hlc_max()
     }
 
     /// Prefetches what the next commands will touch into the CPU caches. The keys of a batch are
@@ -710,7 +686,13 @@ impl Store {
     /// expiry.
     #[inline(always)]
     pub fn exact_count(&self, vnode: VnodeId, database: Database) -> Option<usize> {
-        let live = self.published[vnode.index()].live()?;
+        let live = self.published.live_in(vnode)?;
+        Some(if database == Database::FIRST { live } else { 0 })
+    }
+
+    /// The same for all vnodes at one instant.
+    pub fn exact_total(&self, database: Database) -> Option<usize> {
+        let live = self.published.live()?;
         Some(if database == Database::FIRST { live } else { 0 })
     }
 

@@ -770,11 +770,13 @@ impl Drop for TxnGuard<'_> {
             let mut keys = self.write_vnode(self.locked[nth].vnode).expect("it is locked");
             super::overflow::eager_moves::before_unlock(&mut keys);
         }
+        let mut added = 0u64;
         for locked in &mut self.locked {
             let (vnode, state) = (locked.vnode, locked.state(self.store));
             state.observer.before_unlock(vnode);
-            self.store.published[vnode.index()].update(state);
+            added = added.wrapping_add(self.store.published.update(vnode, state));
         }
+        self.store.published.add_to_total(added);
     }
 }
 

@@ -663,9 +663,7 @@ impl Collection {
             }
             rises
                 && match &item.cell {
-                    Cell::Single { dot, value, .. } => {
-                        known(*dot) && (!value.lz4 || value.unpack().is_some())
-                    }
+                    Cell::Single { dot, value, .. } => known(*dot) && value.is_valid(),
                     cell => register_of(cell).verify(&known),
                 }
         });

@@ -9,7 +9,7 @@ use crate::common::held_output::extend_deadlines;
 use crate::common::receipt::SESSION_REQUEST;
 use crate::common::reply_queue::ReplyBytes;
 use crate::common::{DeferredRequest, Progress, Request, RequestOutcome, reply_error};
-use crate::request::forward::Forwarder;
+use crate::request::forward::{ForwardTarget, Forwarder};
 use crate::request::inflight::error_reply;
 use crate::request::router::Router;
 use crate::request::{Executor, run_detached};
@@ -17,7 +17,7 @@ use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_coordinator::blocked_queue::{UnblockReason, WaiterId};
 use kvorum_linear::replica::GroupRoute;
 use kvorum_linear::replica::election_outlook::ElectionOutlook;
-use kvorum_peer::message::forward::FwdStatus;
+use kvorum_peer::message::forward::{ForwardMode, FwdStatus};
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::task::yield_now;
 
@@ -90,27 +90,47 @@ impl Router {
             }
             GroupRoute::Forward(leader) => {
                 let peer = self.cluster.routes.index(leader)?;
-                let session = self
-                    .forwarder
-                    .join_session(group, (leader, peer))
-                    .filter(|_| !is_behind_queue())?;
-                let reply_to = take();
-                if reply_to.peer().is_some() && request.can_block() {
-                    // The client's node owns the timeout, so it must know where the request waits.
-                    batch.complete(reply_to, FwdStatus::Unserved, ReplyBytes::new());
-                    return Some(RequestOutcome::PENDING);
-                }
-                let forward = group.leader_forward(request, session.as_ref());
-                Some(self.forwarder.forward_to_leader(
-                    batch,
-                    request,
-                    peer,
-                    group.spec.home(),
-                    forward,
-                    reply_to,
-                ))
+                let target = ForwardTarget { peer, mode: ForwardMode::WHOLE, is_follower: false };
+                self.forward_in_session(batch, group, target, request, is_first, take)
             }
         }
+    }
+
+    /// Forwards a follower to `peer`. `None` unless that still leads, and nothing waits for it.
+    pub(in crate::request) fn forward_follower_to_leader(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        peer: MemberIndex,
+        request: &Request<'_>,
+        take: TakeReplyTo<'_>,
+    ) -> Option<RequestOutcome> {
+        let target = ForwardTarget { peer, mode: ForwardMode::WHOLE, is_follower: true };
+        let is_leader = group.route() == GroupRoute::Forward(self.cluster.routes.node(peer));
+        is_leader.then(|| self.forward_in_session(batch, group, target, request, false, take))?
+    }
+
+    fn forward_in_session(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        target: ForwardTarget,
+        request: &Request<'_>,
+        is_first: bool,
+        take: TakeReplyTo<'_>,
+    ) -> Option<RequestOutcome> {
+        let leader = (self.cluster.routes.node(target.peer), target.peer);
+        // Checked after the session, which puts its requests in the queue before it is removed.
+        let is_next = || is_first || !group.queue.is_active();
+        let session = self.forwarder.join_session(group, leader).filter(|_| is_next())?;
+        let reply_to = take();
+        if reply_to.peer().is_some() && request.can_block() {
+            // The client's node owns the timeout, so it must know where the request waits.
+            batch.complete(reply_to, FwdStatus::Unserved, ReplyBytes::new());
+            return Some(RequestOutcome::PENDING);
+        }
+        let (home, forward) = (group.spec.home(), group.leader_forward(request, session.as_ref()));
+        Some(self.forwarder.forward_to_leader(batch, request, target, home, forward, reply_to))
     }
 
     /// Dispatches one waiting request, or returns it.

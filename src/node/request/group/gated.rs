@@ -185,10 +185,12 @@ impl Scheduler {
             let mark = out.bytes.len();
             let outcome = self.execute_whole(batch, request, out, take);
             let RequestOutcome::Replied(status @ FwdStatus::Ok) = outcome else { return outcome };
+            // Later requests of its connection run after it, here or at a later leader. But a
+            // forwarded read whose reply is too long for a receipt may have to run again.
+            let has_run = request.session_tag.is_none_or(|tag| tag.can_log(out.bytes.len() - mark));
             batch.complete(take(), status, ReplyBytes::from_slice(&out.bytes[mark..]));
             out.bytes.truncate(mark);
-            // Later requests of its connection run after it, here or at a later leader.
-            RequestOutcome::Pending(Progress::RAN)
+            RequestOutcome::Pending(Progress { has_run, ..Progress::RAN })
         })
     }
 

@@ -26,6 +26,7 @@ use crate::common::receipt::{SESSION_REQUEST, decode_result};
 use crate::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes};
 use crate::common::slab::SlabKey;
 use crate::common::{DeferredRequest, OwnedRequest, Request};
+use crate::request::follower::put_back;
 use crate::request::forward::Forwarder;
 use crate::request::inflight::error_reply;
 
@@ -104,13 +105,14 @@ impl ForwardedRequest {
         };
         place.failure = Some(match status {
             FwdStatus::Uncertain => LeaderFailure::Uncertain(ReplyBytes::from_slice(reply).into()),
-            FwdStatus::Unserved => LeaderFailure::NotRun,
+            FwdStatus::Unserved | FwdStatus::Returned => LeaderFailure::NotRun,
             FwdStatus::NotRun if *reply == *error_reply(LEADER_CHANGED) => LeaderFailure::NotRun,
             FwdStatus::NotRun | FwdStatus::Ok => {
                 if place.session.has_ended()
                     && let Some(client) = self.reply_to.caller()
                 {
-                    place.session.answered.lock().push((client, place.number, request.clone()));
+                    let request = request.clone().filter(|_| self.follower.is_none());
+                    place.session.answered.lock().push((client, place.number, request));
                 }
                 return false;
             }
@@ -246,7 +248,8 @@ impl Forwarder {
             unreachable!("it was taken from a session")
         };
         let verdict = forward.verdict(id, &place, answer);
-        let ForwardedRequest { reply_to, mut routing_deadline, remote_block, .. } = forward;
+        let ForwardedRequest { reply_to, mut routing_deadline, remote_block, follower, .. } =
+            forward;
         if let Some(remote) = remote_block {
             // This copy has the pinned arguments.
             request = Some(remote.request.into());
@@ -257,7 +260,9 @@ impl Forwarder {
         }
         let client = reply_to.caller();
         if verdict != WriteVerdict::NotRun {
-            client.inspect(|client| later.add(client, place.number, request.as_deref()));
+            // A follower depends on earlier requests whatever keys they name.
+            let request = request.as_deref().filter(|_| follower.is_none());
+            client.inspect(|client| later.add(client, place.number, request));
             self.answer_from_receipt(batch, reply_to, verdict, place.failure);
             return None;
         }
@@ -271,6 +276,10 @@ impl Forwarder {
             return None;
         };
         self.metrics.linear_writes_resent.add(forward.writes.into());
+        if follower.is_some() {
+            put_back(batch, reply_to, request);
+            return None;
+        }
         Some(DeferredRequest { request, reply_to, routing_deadline })
     }
 

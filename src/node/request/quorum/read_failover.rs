@@ -28,6 +28,7 @@ use kvorum_peer::message::Message;
 use kvorum_peer::message::forward::{ForwardMode, ForwardOptions};
 use kvorum_resp::scanner::RequestScanner;
 
+use crate::request::follower::put_back_encoded;
 use crate::request::forward::{Forwarder, options_of, protocol_of, with_decoded};
 use crate::request::inflight::Inflight;
 use crate::request::run_detached;
@@ -152,8 +153,12 @@ impl Router {
             .inflight
             .take_forwards(|forward| forward.retry.as_ref().is_some_and(may_run));
         lost.shared_sort_by_key(send_order);
-        for ForwardedRequest { reply_to, retry, routing_deadline, .. } in lost {
+        for ForwardedRequest { reply_to, retry, routing_deadline, follower, .. } in lost {
             let retry = retry.expect("only retryable reads were selected");
+            if let Some(options) = follower {
+                put_back_encoded(batch, reply_to, &retry.request, options);
+                continue;
+            }
             batch.with_routing_deadline(routing_deadline, |batch| {
                 self.rerun_read(batch, reply_to, &retry, false)
             });

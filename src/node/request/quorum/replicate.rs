@@ -10,8 +10,8 @@ use crate::request::deadline::extra_time_ms;
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::time::MonotonicMs;
 use kvorum_coordinator::replica_set::ReplicaSet;
-use kvorum_coordinator::routing_table::WriteRecipient;
 use kvorum_coordinator::sloppy_quorum::{Fallback, QuorumPlan};
+use kvorum_coordinator::write_targets::WriteTarget;
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Reply;
 use kvorum_value::record::{LARGE_RECORD_SIZE, decode_key};
@@ -154,42 +154,42 @@ impl QuorumCoordinator {
         if !batch.txns.followed.is_empty() {
             self.require_followed_txns(batch, vnode);
         }
-        let (mut candidates, replicas) = (0, self.cluster.routes.replica_set(vnode));
-        let first = self.cluster.routes.first_write_targets(vnode, usize::from(w.max(2) - 1));
-        let (outgoing, records) = (&mut batch.outgoing, &mut batch.records);
+        let (routes, Batch { outgoing, records, write_targets, .. }) =
+            (&self.cluster.routes, &mut *batch);
+        let (replicas, targets) = write_targets.find(routes, vnode, fallbacks, w);
         let is_here = records.ends.len() <= 1 && !records.is_txn;
         // A record split from a transaction goes to the vnode of its own key.
-        let home = |record: &[u8]| match decode_key(record) {
-            Ok(key) => self.cluster.vnode_of(key),
-            Err(_) => vnode,
+        let home = |record: &[u8]| match is_here {
+            true => vnode,
+            false => decode_key(record).map_or(vnode, |key| self.cluster.vnode_of(key)),
         };
         let size = records.contents().len();
         let is_large = size > LARGE_RECORD_SIZE;
+        if is_large && records.ends == [size] {
+            let shared = records.take_frame(home(records.contents()));
+            targets.all.iter().for_each(|it| outgoing.to(it.peer).replicate_shared(&shared));
+        } else {
+            for record in records.iter() {
+                let home = home(record);
+                targets.all.iter().for_each(|it| outgoing.to(it.peer).replicate(home, record));
+            }
+        }
+        for &WriteTarget { peer, replica_index, is_quorum_eligible, is_first } in &targets.all {
+            let outgoing = outgoing.to(peer);
+            match waiter.filter(|_| is_quorum_eligible) {
+                Some(waiter) => {
+                    outgoing.waits.push(AckWait {
+                        nth: outgoing.reps,
+                        waiter,
+                        replica_index,
+                        is_first,
+                    });
+                }
+                None => outgoing.is_awaited |= is_first,
+            }
+        }
+        let candidates = targets.candidates;
         batch.added_size += if is_large { size } else { 0 };
-        let can_share = is_large && records.ends == [size];
-        let shared = can_share
-            .then(|| records.take_frame(if is_here { vnode } else { home(records.contents()) }));
-        self.cluster.routes.recipients(replicas, fallbacks).for_each(
-            |WriteRecipient { position: replica_index, peer, is_quorum_eligible }| {
-                let outgoing = outgoing.to(peer);
-                if let Some(frame) = &shared {
-                    outgoing.replicate_shared(frame);
-                } else {
-                    for record in records.iter() {
-                        outgoing.replicate(if is_here { vnode } else { home(record) }, record);
-                    }
-                }
-                let is_first = first.contains(&peer) || !fallbacks.is_empty();
-                candidates |= u16::from(is_quorum_eligible) << replica_index;
-                match waiter.filter(|_| is_quorum_eligible) {
-                    Some(waiter) => {
-                        let nth = outgoing.reps;
-                        outgoing.waits.push(AckWait { nth, waiter, replica_index, is_first });
-                    }
-                    None => outgoing.is_awaited |= is_first,
-                }
-            },
-        );
         (candidates, replicas)
     }
 

@@ -211,8 +211,9 @@ impl ReplicaReceiver {
         if let Some(parts) = record::decode_txn(bytes) {
             return self.merge_txn(batch, vnode, &parts.unwrap_or_default(), sender.is_none());
         }
-        match record::decode_with_seed(bytes, seed) {
-            Ok((key, mut record)) if record.verify() => {
+        let mut record = Record::UNSET;
+        match record::decode_into(bytes, seed, &mut record) {
+            Ok(key) if record.verify() => {
                 if matches!(record, Record::FullState(_)) {
                     record.cache_digest(seed, seed.hash_key(key));
                 }
@@ -332,11 +333,13 @@ impl ReplicaReceiver {
         // A record is too large to be moved often.
         let mut records = Vec::with_capacity(parts.len().min(TXN_RECORDS_RESERVED));
         for bytes in parts {
-            match record::decode_with_seed(bytes, seed) {
-                Ok(decoded) if decoded.1.verify() => {
-                    if is_kept(bytes) {
-                        records.push(decoded);
-                    }
+            let at = records.len();
+            records.push((&[][..], Record::UNSET));
+            let (key, record) = &mut records[at];
+            match record::decode_into(bytes, seed, record) {
+                Ok(decoded) if record.verify() => {
+                    *key = decoded;
+                    records.truncate(records.len() - usize::from(!is_kept(bytes)));
                 }
                 _ => {
                     error!(vnode = vnode.0, "a peer sent an unreadable transaction");

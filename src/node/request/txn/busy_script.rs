@@ -17,10 +17,10 @@ use crate::request::forward::Forwarder;
 use crate::request::local::LocalExecutor;
 use crate::request::router::Router;
 use kvorum_base::id::VnodeId;
-use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::{AtomicCommand, FanOutCommand};
-use kvorum_command::txn::specs;
+use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::txn::{TxnRequest, TxnStep, specs};
 use kvorum_resp::reply::Reply;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::spawn;
@@ -182,13 +182,16 @@ fn needs_turn(request: &Request<'_>, scripting: &Scripting) -> bool {
             || !declares_all_keys(request, &TxnBody::Request, &scripting.scripts))
 }
 
+/// The steps of a transaction that run a script.
+static SCRIPT_SPECS: [&Spec; 4] = [&specs::EVAL, &specs::EVAL_RO, &specs::FCALL, &specs::FCALL_RO];
+
 /// Whether a request runs a script, or the code of a library.
 pub(in crate::request) fn is_script(request: &Request<'_>) -> bool {
     match request.spec.run {
-        ExecKind::Atomic(AtomicCommand::Exec) => {
-            let names = [&specs::EVAL, &specs::EVAL_RO, &specs::FCALL, &specs::FCALL_RO];
-            request.args.iter().any(|arg| names.iter().any(|spec| spec.name.as_bytes() == *arg))
-        }
+        ExecKind::Atomic(AtomicCommand::Exec) => request
+            .args
+            .iter()
+            .any(|arg| SCRIPT_SPECS.iter().any(|spec| spec.name.as_bytes() == *arg)),
         ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Watch) => false,
         ExecKind::Atomic(_) => true,
         _ => false,
@@ -243,6 +246,14 @@ impl Scripting {
         match request.spec.run {
             ExecKind::Atomic(what @ (Eval | EvalRo | FCall | FCallRo)) => {
                 !self.scripts.is_short(what, request.args)
+            }
+            ExecKind::Atomic(AtomicCommand::Exec) if is_script(request) => {
+                let is_long = |step: &TxnStep<'_>| {
+                    let TxnStep::Command(args) = *step else { return false };
+                    let spec = SCRIPT_SPECS.iter().find(|spec| spec.name.as_bytes() == args[0]);
+                    spec.is_some_and(|spec| self.may_take_long(&Request { spec, args, ..*request }))
+                };
+                TxnRequest::decode(request.args).is_none_or(|txn| txn.steps.iter().any(is_long))
             }
             _ => is_script(request),
         }

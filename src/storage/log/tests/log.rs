@@ -8,6 +8,7 @@ use std::time::Duration;
 use kvorum_base::fsync::FsyncPolicy;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::Hlc;
+use kvorum_runtime::busy_period;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;
 
@@ -259,6 +260,7 @@ fn segments_roll_at_size_and_oversized_frame_gets_its_own() {
 
 #[tokio::test]
 async fn concurrent_batches_are_group_committed() {
+    static CONNECTIONS: [u8; 50] = [0; 50];
     let disk = SimDisk::default();
     let log = started_with_one_tick(Arc::new(disk.clone()), Path::new("/log"), FsyncPolicy::Always);
     put(&log, 0, b"first").unwrap();
@@ -267,6 +269,7 @@ async fn concurrent_batches_are_group_committed() {
         .map(|number| {
             let log = Arc::clone(&log);
             tokio::spawn(async move {
+                busy_period::record_batch(&CONNECTIONS[number]);
                 append(&log, 0, b"x");
                 let commit = commit(&log, [0]);
                 assert!(!log.is_committed(&commit), "{number}");

@@ -66,6 +66,8 @@ fn state_of(fixture: &StoreFixture) -> impl PartialEq + std::fmt::Debug + use<> 
         let counts = (counts.key_count, counts.live, counts.expiring, store.databases(vnode));
         (store.tree(vnode, |tree| tree.root()), counts)
     };
+    let live = VNODES.map(|vnode| store.counts(vnode).live).iter().sum::<usize>();
+    assert!(store.exact_total(Database::FIRST).is_none_or(|total| total == live));
     let lanes = (0..LAYOUT.lanes.into()).map(|lane| fixture.log.lane_bytes(lane));
     let cleared: Vec<LogPosition> = store.clear_positions();
     (fixture.state(), VNODES.map(of_vnode), cleared, Vec::from_iter(lanes))

@@ -1,0 +1,153 @@
+//! An operator moves the coordinator or leader, and load balancers see where it is.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::platform::{PREVIOUS_RELEASE_ON, thread};
+use crate::simulation::seeds::simulate;
+use crate::simulation::shards::{ask, show};
+use crate::support::client::{Client, Value};
+use crate::support::cluster::Cluster;
+use crate::support::poll::until;
+
+use super::{
+    EVENTUAL, LEVELS, Level, WITHIN, random_text, run, run_each, settle, slow_down_links, start,
+    try_run,
+};
+
+/// The nodes that pass the probe for the coordinator.
+fn coordinators(cluster: &Cluster) -> Vec<usize> {
+    let passes = |&node: &usize| show(&try_run(cluster, node, "KV.READY COORDINATOR")) == "+READY";
+    (1..=3).filter(passes).collect()
+}
+
+fn count_and_pop(mut client: Client, mut popper: Client, key: &str, is_done: &AtomicBool) {
+    for nth in (1..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+        popper.send(&["BLPOP", &format!("{key}:jobs"), "0"]).unwrap();
+        thread::sleep(Duration::from_millis(fastrand::u64(..100)));
+        let commands = format!("GET {key}; INCR {key}; RPUSH {key}:jobs {nth}; GET {key}");
+        assert_eq!(ask(&mut client, &commands), nth.to_string());
+        assert_eq!(show(&popper.receive().unwrap()), format!("[{key}:jobs {nth}]"));
+    }
+}
+
+#[test]
+fn failover_under_load_fails_no_request() {
+    simulate(|| {
+        for level in LEVELS {
+            let (cluster, is_done) = (&level.start(3, ""), &AtomicBool::new(false));
+            settle();
+            slow_down_links();
+            thread::scope(|scope| {
+                for (node, key) in [(1, "a"), (2, "b"), (3, "c")] {
+                    let connect = || Client::connect_within(cluster.address(node), WITHIN).unwrap();
+                    let (client, popper) = (connect(), connect());
+                    scope.spawn(move || count_and_pop(client, popper, key, is_done));
+                }
+                for asked in [1, 1, 2, 3, 3, 2] {
+                    let before = coordinators(cluster);
+                    assert_eq!(try_run(cluster, asked, "SENTINEL FAILOVER mymaster"), Value::ok());
+                    thread::sleep(Duration::from_secs(2));
+                    let after = coordinators(cluster);
+                    assert!(after.len() == 1 && after != before, "{level:?}: {before:?} {after:?}");
+                }
+                is_done.store(true, Ordering::Relaxed);
+            });
+        }
+    });
+}
+
+fn fail_over(cluster: &Cluster, asked: usize) {
+    let mut client = Client::connect_within(cluster.address(asked), WITHIN).unwrap();
+    assert_eq!(client.run("SENTINEL FAILOVER mymaster").unwrap(), Value::ok());
+}
+
+#[test]
+fn successor_that_lags_waits_for_the_last_writes() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "");
+        settle();
+        fail_over(cluster, 1);
+        settle();
+        cluster.throttle(3, 1 << 20);
+        run_each(cluster, 2, 0..40, &format!("SET filler# {}", random_text(100_000)));
+        run(cluster, 1, "SET lock first NX");
+        fail_over(cluster, 1);
+        until("a reply", WITHIN, || match try_run(cluster, 1, "SET lock second NX") {
+            Value::Error(why) => Err(why),
+            _ => Ok(()),
+        });
+        settle();
+        assert_eq!(show(&run(cluster, 1, "GET lock")), "first");
+        assert_eq!(coordinators(cluster), [3]);
+    });
+}
+
+#[test]
+fn replica_without_a_link_to_another_is_no_successor() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "");
+        settle();
+        cluster.partition(&[2], &[3]);
+        settle();
+        let refusal = try_run(cluster, 1, "SENTINEL FAILOVER mymaster");
+        assert_eq!((refusal.error_code(), coordinators(cluster)), (Some("NOGOODSLAVE"), vec![1]));
+    });
+}
+
+#[test]
+fn chosen_coordinator_stays_across_restarts_until_the_members_change() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        settle();
+        let (status, printed) = cluster.tool(3, &["cluster", "failover"]);
+        assert!(status.success() && printed.contains("n2 has taken over from n1"), "{printed}");
+        cluster.rolling_restart();
+        settle();
+        assert_eq!(coordinators(cluster), [2]);
+        run(cluster, 1, "KV.CLUSTER COMMIT WEIGHT n3 2");
+        settle();
+        assert_eq!(coordinators(cluster), [3]);
+    });
+}
+
+#[test]
+fn failover_that_is_impossible_is_refused() {
+    simulate(|| {
+        let refusal = |cluster: &Cluster| show(&try_run(cluster, 1, "SENTINEL FAILOVER mymaster"));
+        for level in [Level::Eventual, Level::Linear] {
+            let cluster = &level.start(1, "");
+            settle();
+            assert!(refusal(cluster).contains("NOGOODSLAVE"), "{}", refusal(cluster));
+        }
+        let spread = Cluster::start(3, 3, 1, 2);
+        settle();
+        assert!(refusal(&spread).contains("every node coordinates"), "{}", refusal(&spread));
+        assert_eq!(coordinators(&spread), [1, 2, 3]);
+        drop(spread);
+        PREVIOUS_RELEASE_ON.set(vec![3]);
+        let mixed = &start(3, EVENTUAL, "");
+        settle();
+        assert!(refusal(mixed).contains("this release on every member"), "{}", refusal(mixed));
+    });
+}
+
+#[test]
+fn node_that_is_cut_off_is_no_master() {
+    simulate(|| {
+        for level in LEVELS {
+            let cluster = &level.start(3, "");
+            let role_of = |node| {
+                let role = cluster.client(node).info("replication", "role").unwrap();
+                assert!(show(&run(cluster, node, "ROLE")).starts_with(&format!("[{role} ")));
+                role
+            };
+            cluster.partition(&[1], &[2, 3]);
+            settle();
+            assert_eq!([1, 2, 3].map(role_of), ["slave", "master", "master"], "{level:?}");
+            cluster.heal();
+            settle();
+            assert_eq!([1, 2, 3].map(role_of), ["master"; 3], "{level:?}");
+        }
+    });
+}
