@@ -19,6 +19,7 @@ have redis-server redis-server
 have redis-cli redis-tools
 have openssl openssl
 PATH=$PATH:/usr/sbin have ip iproute2
+PATH=$PATH:/usr/sbin have haproxy haproxy
 have python3 python3
 have node nodejs
 have npm npm

@@ -12,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = ("README.md", "CHANGELOG.md", "LICENSE", "compose.yaml", "docs/**/*.md", "docs/**/*.png")
-DEPLOYED = ("*.yaml", "*.yml", "*.json", "*.toml", "*.env", "*.service", "*.timer")
+DEPLOYED = ("*.yaml", "*.yml", "*.json", "*.toml", "*.cfg", "*.env", "*.service", "*.timer")
 LINK = re.compile(r"\[([^\[\]]*)\]\(([^):#]+)(?:#[^)]*)?\)")
 
 DOCKERFILE_HEAD = """\

@@ -78,9 +78,11 @@ fn node_that_loses_its_peer_is_alive_but_not_ready() {
     cluster.set_args(&format!("--admin-port {port}"));
     cluster.restart(1);
     await_status(port, "/readyz", 200);
+    await_status(port, "/readyz/coordinator", 200);
     assert_eq!(get(port, "/metrics").unwrap().metric("kvorum_member_up{member=\"n2\"}"), Some(1.0));
     cluster.kill(2);
     await_status(port, "/readyz", 503);
+    assert_eq!(get(port, "/readyz/coordinator").unwrap().status, 503);
     assert_eq!(get(port, "/healthz").unwrap().status, 200);
     let metrics = get(port, "/metrics").unwrap();
     let values = ["kvorum_ready", "kvorum_member_up{member=\"n2\"}", "kvorum_reachable_voters"];

@@ -16,6 +16,7 @@ pub(crate) mod hostile_clients;
 pub(crate) mod hostile_peers;
 pub(crate) mod linear;
 pub(crate) mod listeners;
+mod load_balancer;
 pub(crate) mod package;
 pub(crate) mod passwords;
 pub(crate) mod peer_encryption;

@@ -382,6 +382,12 @@ impl Drop for Cluster {
 #[derive(Debug)]
 pub(crate) struct Outsider(Child);
 
+impl From<Child> for Outsider {
+    fn from(child: Child) -> Outsider {
+        Outsider(child)
+    }
+}
+
 impl Drop for Outsider {
     fn drop(&mut self) {
         let _ = self.0.kill();
