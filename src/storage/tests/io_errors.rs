@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::compaction::tests::compaction::{NOW, SEED, StoreFixture, log_dir, vnode_of};
+use crate::compaction::tests::compaction::{
+    NOW, SEED, StoreFixture, UNREPLICATED, log_dir, vnode_of,
+};
 use crate::compaction::{
     CompactionHandle, CompactionStep, Compactor, StuckReason, compaction_loop,
 };
@@ -67,6 +69,8 @@ fn full_disk_compacts_small_lanes() {
 fn rewrite_does_not_fill_nearly_full_disk() {
     let disk = SimDisk::default();
     let mut rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
+    // No parity: it would double these tiny segments, and only a node keeps it off a low disk.
+    rig.store.set_only_replica(UNREPLICATED, false);
     (0..100).for_each(|nth| rig.put(&format!("idle:{nth}"), &"i".repeat(200)));
     (0..4_000).for_each(|step| rig.put(&format!("key:{}", step % 40), &format!("value {step}")));
     rig.log.roll().unwrap();

@@ -52,9 +52,9 @@ fn haproxy_follows_the_coordinator_and_drops_a_node_that_is_cut_off() {
     let (_haproxy, balancer) = start_haproxy(&cluster, &dir);
     let mut at_first = await_routed(&cluster, balancer, &[1]);
 
-    until("a failover", WITHIN, || match cluster.tool(3, &["cluster", "failover"]) {
-        (status, _) if status.success() => Ok(()),
-        (_, output) => Err(output),
+    until("a failover", WITHIN, || match at_first.run("SENTINEL FAILOVER mymaster").unwrap() {
+        Value::Error(why) => Err(why),
+        _ => Ok(()),
     });
     let mut at_second = await_routed(&cluster, balancer, &[2]);
     assert_eq!(at_first.run("SET k w").unwrap(), Value::ok());
