@@ -178,7 +178,7 @@ pub struct Progress {
     pub is_deferred: bool,
     /// It runs in several steps, which no link keeps in order with its connection's other requests.
     pub is_barrier: bool,
-    /// All of it is in the batch's [chain](chain).
+    /// All of it is in the batch's [chain].
     pub is_in_chain: bool,
 }
 
