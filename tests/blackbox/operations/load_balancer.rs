@@ -65,7 +65,7 @@ fn haproxy_follows_the_coordinator_and_drops_a_node_that_is_cut_off() {
         Ok(reply) => Err(format!("{reply:?}")),
         Err(_) => Ok(()),
     });
-    assert_eq!(at_first.run("PING").unwrap().text(), "PONG");
+    assert_eq!(at_first.run("SET k x").unwrap(), Value::ok());
     cluster.heal();
     await_routed(&cluster, balancer, &[2]);
 }
