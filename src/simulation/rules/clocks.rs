@@ -201,9 +201,9 @@ fn node_that_starts_behind_takes_the_time_of_its_only_peer() {
             thread::sleep(Duration::from_secs(60));
             cluster.set_clock_offset_s(1, -40);
             cluster.partition(&[1], &[3]);
-            cluster.launch(1);
-            settle();
+            cluster.restart(1);
             assert!(time_s(cluster, 1).abs_diff(time_s(cluster, 2)) <= 1);
+            settle();
             assert_lock_works(cluster, &[2, 1]);
             assert!(is_named_by_status(cluster, 1));
         }

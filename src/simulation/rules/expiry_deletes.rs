@@ -196,6 +196,7 @@ fn coordinator_evicts_no_key_whose_ttl_another_has_removed() {
             let problems = run(cluster, 3, "KV.DIAGNOSE").text();
             assert!(problems.contains("n1 has no link to n2"), "{problems}");
             write_volatile(cluster, 0..150);
+            assert!(!cluster.log_text(1).contains("too many expired or evictable keys"));
             assert_persisted_after_healing(cluster);
             assert!(info_field(cluster, 1, "evicted_keys") > 0);
         }

@@ -194,3 +194,10 @@ fn drop_backlogs(cluster: &mut Cluster, node: usize) {
 fn settle() {
     thread::sleep(SETTLING_TIME);
 }
+
+/// Asserts that no watermark has covered a live value. A poll would save it, and so hide the fault.
+fn assert_no_dispute(cluster: &Cluster) {
+    for node in 1..=3 {
+        assert!(!cluster.log_text(node).contains("that no delete has removed"), "n{node}");
+    }
+}

@@ -9,8 +9,8 @@ use crate::support::poll::until;
 use kvorum_storage::log::disk::local_disk;
 
 use super::{
-    EVENTUAL, FILLERS, WITHIN, await_equal, common_args, fill_vnodes, replica_size, run, run_each,
-    settle, start, start_with_joiner, try_run,
+    EVENTUAL, FILLERS, WITHIN, assert_no_dispute, await_equal, common_args, fill_vnodes,
+    replica_size, run, run_each, settle, start, start_with_joiner, try_run,
 };
 
 /// Deletes keys in every vnode, and waits for the watermarks to pass them.
@@ -543,6 +543,7 @@ fn value_that_cannot_be_read_during_a_refill_is_not_taken_for_deleted() {
         cluster.set_reads_failing(1, false);
         cluster.launch(3);
         assert_key_count(cluster, KEYS);
+        assert_no_dispute(cluster);
     });
 }
 

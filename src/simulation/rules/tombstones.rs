@@ -11,8 +11,8 @@ use crate::support::filler::noise;
 use kvorum_net::simulated as network;
 
 use super::{
-    EVENTUAL, FILLERS, WITHIN, await_equal, drop_backlogs, fill_vnodes, replica_size, run,
-    run_each, settle, start,
+    EVENTUAL, FILLERS, WITHIN, assert_no_dispute, await_equal, drop_backlogs, fill_vnodes,
+    replica_size, run, run_each, settle, start,
 };
 
 /// n3 keeps the values. Their author is gone before it reports them, so no watermark covers them.
@@ -103,6 +103,7 @@ fn check_slow_exchange_loses_nothing(is_third_away: bool) {
     }
     await_equal(cluster);
     assert_eq!(replica_size(cluster, 1), Value::Integer(KEYS as i64));
+    assert_no_dispute(cluster);
 }
 
 #[test]
