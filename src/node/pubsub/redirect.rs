@@ -5,8 +5,8 @@
 //!                      ◄─ REDIRECT_BROKEN: id ───── it has gone
 //! ```
 //!
-//! Invariant: no invalidation is lost unnoticed. When the link closes, the listener is told to flush
-//! its cache, and the tracking connection is closed so that it caches nothing more.
+//! Invariant: no invalidation is lost unnoticed. When the link closes, the listener gets a null
+//! message, and the tracking connection is closed so that it caches nothing more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -415,7 +415,7 @@ impl PubSub {
         }
     }
 
-    /// Tells the node of a tracker's listener about it. Call after its options were set.
+    /// Announces a tracker to the node of its listener. Call after its options were set.
     pub fn announce_redirect(&self, tracker: &Tracker) {
         if let Some((id, Listener::Remote { peer, .. })) = tracker.options.read().redirect {
             self.send_redirected(peer, id, Some(&[]));
