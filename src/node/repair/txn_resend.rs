@@ -7,7 +7,7 @@
 //! - when it has lost the link to a third node, whose last transactions may be on only some
 //!   replicas;
 //! - before its entries, while a third node has no link to the peer (a *relay*);
-//! - when it is resent a new one, to the peers that have returned without their data;
+//! - when it is resent a new one, to the other peers in its region;
 //! - before the hints that it has stored for the peer;
 //! - before its first writes as a [new coordinator](crate::cluster::writer_changes), to
 //!   another region.
@@ -311,10 +311,10 @@ impl RepairService {
         self.cluster.on_replicated_write(sender, vnode);
         let routes = &self.cluster.routes;
         for peer in self.cluster.peers().filter(|&peer| peer != sender) {
-            let pending = self.replication.pending_resend(peer);
-            pending.on_txn_outside_stream();
-            // The sender has spared it too, and this node's next write may carry one of the keys.
-            if pending.has_waived() && routes.region(peer) == routes.region(routes.me()) {
+            self.replication.pending_resend(peer).on_txn_outside_stream();
+            // The sender may not reach it, or has spared it, and this node's next write may carry
+            // one of the keys.
+            if routes.region(peer) == routes.region(routes.me()) {
                 self.replication.hold_stream_for_resend(peer);
             }
         }

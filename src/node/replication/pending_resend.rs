@@ -65,11 +65,6 @@ impl PendingResend {
         });
     }
 
-    /// Whether the peer has been spared the resends that were due when it was linked.
-    pub(crate) fn has_waived(&self) -> bool {
-        self.requests.lock().last_waived > 0
-    }
-
     /// This node has a new transaction that its author's stream did not bring.
     pub(crate) fn on_txn_outside_stream(&self) {
         self.requests.lock().has_new_txns = true;

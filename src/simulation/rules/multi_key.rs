@@ -223,26 +223,79 @@ fn other_region_gets_the_last_mset_of_a_dead_coordinator_whole() {
     });
 }
 
-/// The nodes that n1 still reaches pass its writes on. With only n6, they go through n5 too.
+/// The nodes that n1 still reaches pass its writes on, also through further nodes of either region.
 #[test]
 fn other_region_gets_whole_msets_while_links_to_their_coordinator_are_cut() {
     simulate(|| {
-        for is_indirect in [false, true] {
+        let direct: &[(&[usize], &[usize])] = &[(&[1], &[4])];
+        let through_us: &[(&[usize], &[usize])] = &[(&EU, &[4, 5]), (&[4], &[6])];
+        let through_eu: &[(&[usize], &[usize])] = &[(&[1], &[3, 4, 5, 6])];
+        for cuts in [direct, through_us, through_eu] {
             let cluster = &start_home_any("--exchange-interval 1");
             let mut reader = cluster.client(4);
             run(cluster, 1, &on_keys("MSET", "old"));
             settle();
-            cluster.partition(&[1], &[4]);
-            if is_indirect {
-                cluster.partition(&[1, 2, 3], &[4, 5]);
-                cluster.partition(&[4], &[6]);
-            }
+            cuts.iter().for_each(|(one, other)| cluster.partition(one, other));
             settle();
             for value in ["a", "b", "c"] {
                 run(cluster, 1, &on_keys("MSET", value));
                 await_whole(&mut reader, value);
             }
         }
+    });
+}
+
+/// Only n4 is relayed an MSET. Its last write before it dies carries one key of that.
+#[test]
+fn replica_gets_a_late_mset_before_the_next_write_of_its_coordinator() {
+    simulate(|| {
+        for is_wiped in [false, true] {
+            let cluster = &mut start_home_any("--exchange-interval 1");
+            run(cluster, 1, &on_keys("MSET", "old"));
+            for node in [5, 6] {
+                settle();
+                if is_wiped {
+                    cluster.kill_and_wipe(node)
+                } else {
+                    cluster.kill(node)
+                }
+                cluster.launch(node);
+            }
+            settle();
+            cluster.partition(&EU, &[5, 6]);
+            cluster.partition(&[1], &[4]);
+            settle();
+            let (mut reader, first) = (read_only_client(cluster, 5), format!("{:0500}", 0));
+            run(cluster, 1, &on_keys("MSET", "new"));
+            let began = Instant::now();
+            while run(cluster, 4, &format!("GET {first}")) != Value::bulk("new") {
+                assert!(began.elapsed() < WITHIN, "nothing is relayed");
+            }
+            run(cluster, 4, &format!("EXPIRE {first} 1000"));
+            cluster.kill(4);
+            await_whole(&mut reader, "new");
+        }
+    });
+}
+
+/// n4 lags in the stream of n1, which no longer coordinates. Its neighbours have that stream.
+#[test]
+fn exchange_shows_another_region_no_part_of_the_former_coordinators_mset() {
+    simulate(|| {
+        let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us");
+        let cluster = &Cluster::with(options.args("--vnodes 16 --home eu --exchange-interval 1"));
+        let mut reader = read_only_client(cluster, 4);
+        run(cluster, 1, &on_keys("MSET", "old"));
+        settle();
+        cluster.stall(&[1], &[4]);
+        run(cluster, 1, &on_keys("MSET", "new"));
+        run(cluster, 1, "SENTINEL FAILOVER mymaster");
+        for _ in 0..40 {
+            common_value(read_all(&mut reader));
+            thread::sleep(Duration::from_millis(20));
+        }
+        cluster.heal();
+        await_whole(&mut reader, "new");
     });
 }
 
