@@ -49,6 +49,32 @@ pub enum SessionCommand {
     Memory(Memory),
 }
 
+impl SessionCommand {
+    /// If it calls a script: how it names that, and whether it forbids writes.
+    pub const fn script_call(self) -> Option<(ScriptRef, bool)> {
+        Some(match self {
+            SessionCommand::Script(Script::Eval) => (ScriptRef::Text, false),
+            SessionCommand::Script(Script::EvalRo) => (ScriptRef::Text, true),
+            SessionCommand::Script(Script::EvalSha) => (ScriptRef::Digest, false),
+            SessionCommand::Script(Script::EvalShaRo) => (ScriptRef::Digest, true),
+            SessionCommand::Function(Function::Call) => (ScriptRef::Function, false),
+            SessionCommand::Function(Function::CallRo) => (ScriptRef::Function, true),
+            _ => return None,
+        })
+    }
+}
+
+/// How a command names the script that it calls.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScriptRef {
+    /// By its source.
+    Text,
+    /// By its SHA-1.
+    Digest,
+    /// As a function of a library.
+    Function,
+}
+
 macro_rules! command_names {
     ($(#[$doc:meta])* $name:ident { $($word:ident)* }) => {
         $(#[$doc])*

@@ -57,19 +57,23 @@ pub enum Readiness {
 impl Readiness {
     /// What KV.READY COORDINATOR answers now.
     pub fn of_coordinator(server: &Server) -> Readiness {
-        match Readiness::of(server) {
-            Readiness::Ready if !kv_status::is_coordinator(server) => Readiness::Forwarding,
-            other => other,
-        }
+        Readiness::asked_by(server, kv_status::ready_to_coordinate)
     }
 
     /// What KV.READY answers now.
     pub fn of(server: &Server) -> Readiness {
+        Readiness::asked_by(server, kv_status::ready)
+    }
+
+    fn asked_by(server: &Server, command: fn(&Server, bool, &mut Reply)) -> Readiness {
         let mut reply = Reply::default();
-        kv_status::ready(server, false, &mut reply);
+        command(server, false, &mut reply);
         match &reply.bytes[..] {
             [b'+', ..] => Readiness::Ready,
             error if error.starts_with(b"-LOADING") => Readiness::Loading,
+            error if error[1..].starts_with(kv_status::NOT_COORDINATOR.as_bytes()) => {
+                Readiness::Forwarding
+            }
             _ => Readiness::NotReady,
         }
     }

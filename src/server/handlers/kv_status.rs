@@ -79,18 +79,20 @@ pub(crate) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
     }
 }
 
+pub(super) const NOT_COORDINATOR: &str = "NOTREADY this node does not coordinate";
+
 /// KV.READY COORDINATOR: the same, but only if the node would not forward their requests.
 pub(crate) fn ready_to_coordinate(server: &Server, is_authenticated: bool, out: &mut Reply) {
     let mark = out.bytes.len();
     ready(server, is_authenticated, out);
     if out.bytes[mark] == b'+' && !is_coordinator(server) {
         out.bytes.truncate(mark);
-        out.error("NOTREADY this node does not coordinate");
+        out.error(NOT_COORDINATOR);
     }
 }
 
 /// Whether this node coordinates or leads any vnode of the default keyspace.
-pub(super) fn is_coordinator(server: &Server) -> bool {
+fn is_coordinator(server: &Server) -> bool {
     let (node, me) = (&server.node, Some(server.node.cluster.id()));
     let mut vnodes = (0..node.cluster.topology().main_vnodes()).map(VnodeId);
     vnodes.any(|vnode| node.executor.router.locator.leader_or_coordinator(vnode) == me)

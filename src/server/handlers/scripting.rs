@@ -9,7 +9,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use kvorum_command::spec::Spec;
-use kvorum_command::spec::handler::{Function, Script, SessionCommand};
+use kvorum_command::spec::handler::{Script, ScriptRef, SessionCommand};
 use kvorum_command::txn::{ScriptScope, specs};
 use kvorum_node::request::txn::TxnBody;
 use kvorum_node::request::txn::busy_script::ScriptKind;
@@ -39,25 +39,10 @@ pub(crate) struct ScriptCall {
     is_read_only: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum ScriptRef {
-    Text,
-    Digest,
-    Function,
-}
-
 impl ScriptCall {
     /// How a command calls a script; `None` if it does not.
     pub(crate) fn of(what: SessionCommand) -> Option<ScriptCall> {
-        let (source, is_read_only) = match what {
-            SessionCommand::Script(Script::Eval) => (ScriptRef::Text, false),
-            SessionCommand::Script(Script::EvalRo) => (ScriptRef::Text, true),
-            SessionCommand::Script(Script::EvalSha) => (ScriptRef::Digest, false),
-            SessionCommand::Script(Script::EvalShaRo) => (ScriptRef::Digest, true),
-            SessionCommand::Function(Function::Call) => (ScriptRef::Function, false),
-            SessionCommand::Function(Function::CallRo) => (ScriptRef::Function, true),
-            _ => return None,
-        };
+        let (source, is_read_only) = what.script_call()?;
         Some(ScriptCall { source, is_read_only })
     }
 

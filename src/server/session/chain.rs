@@ -4,7 +4,7 @@
 use std::mem;
 
 use kvorum_command::spec::flags::Flag;
-use kvorum_command::spec::handler::{AtomicCommand, Function, Script, SessionCommand, Transaction};
+use kvorum_command::spec::handler::{AtomicCommand, SessionCommand, Transaction};
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_command::table::lookup_spec;
 use kvorum_command::txn::{TxnRequest, TxnStep};
@@ -37,14 +37,7 @@ fn is_exec(spec: &Spec) -> bool {
 }
 
 fn is_script_call(spec: &Spec) -> bool {
-    use Script::{Eval, EvalRo, EvalSha, EvalShaRo};
-    matches!(
-        spec.run,
-        ExecKind::Session(
-            SessionCommand::Script(Eval | EvalRo | EvalSha | EvalShaRo)
-                | SessionCommand::Function(Function::Call | Function::CallRo)
-        )
-    )
+    matches!(spec.run, ExecKind::Session(what) if what.script_call().is_some())
 }
 
 impl Session {
