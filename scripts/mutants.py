@@ -33,6 +33,7 @@ class Edit(TypedDict):
 
 class Mutant(TypedDict):
     fault: str
+    crate: NotRequired[str]
     test: str
     scenario: NotRequired[str]
     edits: list[Edit]
@@ -57,20 +58,30 @@ def write_copy(copy: Path, mutants: dict[str, Mutant]) -> None:
             target.write_bytes(content)
 
 
-def build(copy: Path) -> str:
-    """Returns the path of the test binary."""
-    command = ["cargo", "test", "--locked", "--package", "kvorum-simulation", "--no-run"]
+def crate_of(mutant: Mutant) -> str:
+    return mutant.get("crate", "simulation")
+
+
+def build(copy: Path, crates: set[str]) -> dict[str, str]:
+    """Returns the path of each crate's test binary."""
+    command = ["cargo", "test", "--locked", "--no-run"]
+    command += [f"--package=kvorum-{crate.replace('_', '-')}" for crate in crates]
     command += ["--message-format", "json-render-diagnostics"]
     built = subprocess.run(command, cwd=copy, stdout=subprocess.PIPE, text=True, check=False)
     if built.returncode != 0:
         sys.exit("mutants.py: the mutated source does not compile")
     messages = map(json.loads, built.stdout.splitlines())
-    return next(str(message["executable"]) for message in messages if message.get("executable"))
+    return {
+        message["target"]["name"].removeprefix("kvorum_"): message["executable"]
+        for message in messages
+        if message.get("executable")
+    }
 
 
 def run_test(binary: str, mutant: Mutant, variables: dict[str, str]) -> tuple[bool, str]:
     """Whether the mutant's test passes, and what it prints."""
-    command = [binary, "--exact", "--nocapture", f"simulation::{mutant['test']}"]
+    module = "" if "crate" in mutant else "simulation::"
+    command = [binary, "--exact", "--nocapture", module + mutant["test"]]
     environment = os.environ | {"RUST_BACKTRACE": "0"} | variables
     run = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     return run.returncode == 0, run.stdout
@@ -80,9 +91,12 @@ def find(binary: str, name: str, mutant: Mutant, seconds: int) -> tuple[bool, st
     """Whether a seed fails in time, and only with the mutant; and what to say about it."""
     search = {"SIM_TO": "1000000", "SIM_SECONDS": str(seconds), "SIM_FAILURES": "1"}
     search |= {"SIM_MUTANT": name, "SIM_SCENARIO": mutant.get("scenario", "")}
-    _, output = run_test(binary, mutant, search)
+    survives, output = run_test(binary, mutant, search)
     if "running 0 tests" in output:
         return False, f"NO SUCH TEST: {mutant['test']}"
+    if "crate" in mutant and not survives:
+        passes, _ = run_test(binary, mutant, {})
+        return passes, "its unit test fails" + ("" if passes else " WITHOUT THE MUTANT TOO")
     failure = re.search(r"seed (\d+) FAILED.*\n.*panicked at .*\n(.*\n.*)", output)
     if not failure:
         return False, "SURVIVED" if "0 failed" in output else f"NO VERDICT: {output[-300:]}"
@@ -101,8 +115,9 @@ def main() -> int:
         parser.error(f"no such mutant: {', '.join(sorted(unknown))}")
     copy = ROOT / "target/mutants"
     write_copy(copy, mutants)
-    binary, has_survivor = build(copy), False
+    binaries, has_survivor = build(copy, set(map(crate_of, mutants.values()))), False
     for name in options.names or mutants:
+        binary = binaries[crate_of(mutants[name])]
         is_found, verdict = find(binary, name, mutants[name], options.seconds)
         print(f"{name}: {verdict}", flush=True)
         has_survivor |= not is_found

@@ -1,7 +1,7 @@
 //! A damaged page costs no value, and ends no node.
 
 use crate::simulation::seeds::simulate;
-use crate::support::client::Value;
+use crate::support::client::{Value, pairs, text};
 use crate::support::cluster::Cluster;
 use crate::support::hosts::Damage;
 
@@ -35,6 +35,11 @@ fn assert_values(values: &[String], ask: impl Fn(&str) -> Value) {
     }
 }
 
+fn coordinator_at(cluster: &Cluster, node: usize) -> usize {
+    let explained = run(cluster, node, "KV.EXPLAIN hash");
+    text(&pairs(&explained)["coordinator"])[1..].parse().expect("a node's name")
+}
+
 #[test]
 fn client_does_not_notice_a_bad_block_of_a_page() {
     simulate(|| {
@@ -58,7 +63,7 @@ fn client_does_not_notice_a_bad_block_of_a_page() {
 fn node_rebuilds_a_ruined_page_file_and_lets_others_coordinate() {
     simulate(|| {
         for (nodes, level) in SETUPS {
-            let (cluster, values) = start_paged(nodes, level);
+            let (mut cluster, values) = start_paged(nodes, level);
             let node = level.coordinator(&cluster, nodes);
             cluster.damage_pages(node, 1_000, Damage::FlippedBit);
             match nodes {
@@ -69,9 +74,16 @@ fn node_rebuilds_a_ruined_page_file_and_lets_others_coordinate() {
             settle();
             assert_values(&values, |words| try_run(&cluster, node, words));
             assert!(run(&cluster, 1, "KV.DIAGNOSE").text().contains("log/pages"));
-            let explained = run(&cluster, node, "KV.EXPLAIN hash");
-            let coordinator = &crate::support::client::pairs(&explained)["coordinator"];
-            assert_eq!(*coordinator == Value::bulk(format!("n{node}")), nodes == 1, "{level:?}");
+            assert_eq!(coordinator_at(&cluster, node) == node, nodes == 1, "{level:?}");
+            // It may win an election, and must then pass the role on.
+            for _ in 1..nodes {
+                let successor = coordinator_at(&cluster, node);
+                cluster.kill(successor);
+                settle();
+                assert_ne!(coordinator_at(&cluster, node), node, "{level:?}");
+                cluster.restart(successor);
+                settle();
+            }
         }
     });
 }

@@ -85,6 +85,20 @@ fn copy_of_a_running_node_waits_for_the_only_other_copy() {
     });
 }
 
+/// The directory is the node's own, so after a restart only its record of the recovery tells.
+#[test]
+fn node_after_a_power_cut_waits_for_the_only_other_copy() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "--appendfsync no");
+        cluster.partition(&[3], &[1, 2]);
+        run(cluster, 1, "SET key kept");
+        cluster.lose_unsynced(1);
+        cluster.kill(2);
+        cluster.heal();
+        assert_key_waits_for_second(cluster);
+    });
+}
+
 #[test]
 fn volume_that_is_mounted_again_waits_for_the_only_other_copy() {
     simulate(|| {

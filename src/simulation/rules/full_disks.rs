@@ -118,8 +118,9 @@ fn scattered_deletes_of_long_keys_never_get_stuck() {
             fastrand::shuffle(&mut order);
             // Some end with a flush, while deletes may be paused.
             let flush_at = fastrand::usize(..2 * count);
-            for (nth, some) in order.chunks(20).enumerate() {
-                if nth == flush_at {
+            let keys_per_delete = [20, 200, 2_000][fastrand::usize(..3)];
+            for (nth, some) in order.chunks(keys_per_delete).enumerate() {
+                if nth * keys_per_delete >= 20 * flush_at {
                     assert_eq!(run(&cluster, nodes, "FLUSHALL"), Value::ok(), "{case}");
                     break;
                 }

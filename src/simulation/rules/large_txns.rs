@@ -82,6 +82,27 @@ fn txn_that_edits_more_cold_values_than_the_disk_can_take_is_refused() {
     });
 }
 
+/// A script may write 16 MB on each shard, and the disk has space for those of one.
+#[test]
+fn scripts_across_shards_that_may_exceed_the_free_space_together_are_refused() {
+    simulate(|| {
+        let args = "--level linear --vnodes 4 --segment-size 1mb --maxmemory 64mb";
+        let cluster = &Cluster::with(Options::new(3, 3, 2, 2).args(args));
+        let script = "EVAL redis.call('SET',KEYS[1],ARGV[1]) 1 key:# v";
+        run_each(cluster, 1, 0..KEYS, "SET key:# old");
+        (1..=3).for_each(|node| cluster.set_disk_space(node, Some(50 << 20)));
+        let reply = exec_each(cluster, 2, script);
+        assert!(reply.text().contains("MISCONF"), "{reply:?}");
+        assert_eq!(
+            exec_each(cluster, 2, "GET key:#"),
+            Value::Array(vec![Value::bulk("old"); KEYS])
+        );
+        (1..=3).for_each(|node| cluster.set_disk_space(node, Some(200 << 20)));
+        settle();
+        assert!(matches!(exec_each(cluster, 2, script), Value::Array(_)));
+    });
+}
+
 /// Each shard's part alone would fit.
 #[test]
 fn txn_across_shards_that_exceeds_the_free_space_is_refused_before_it_is_decided() {

@@ -356,7 +356,12 @@ fn returning_replica_gets_the_streams_before_a_damaged_peers_states() {
         restart_without(cluster, 3, "lost");
         settle();
         ["SADD small later", "SREM small later"].iter().for_each(|it| drop(run(cluster, 1, it)));
+        let set_aside = counter(cluster, 3, "set_aside_keys");
+        cluster.stall(&[1], &[2]);
         cluster.launch(2);
+        thread::sleep(Duration::from_millis(300));
+        assert_eq!(counter(cluster, 3, "set_aside_keys"), set_aside, "n2 has been compared");
+        cluster.heal();
         assert_values(cluster, 3);
     });
 }

@@ -132,6 +132,41 @@ fn region_that_has_kept_up_succeeds_before_one_that_is_behind() {
     });
 }
 
+/// The streams to `us` have dropped the locks, so only exchanges bring them.
+#[test]
+fn new_home_waits_for_the_repair_of_a_dropped_backlog() {
+    simulate(|| {
+        let cluster = &mut start("--home eu --stream-backlog-size 1mb --exchange-rate 1mb");
+        let ballast = random_text(20_000);
+        cluster.stall(&[1, 2, 3], &[4, 5, 6]);
+        run_each(cluster, 1, 0..200, &format!("SET lock:# {ballast}"));
+        cluster.heal();
+        run(cluster, 1, "KV.CLUSTER COMMIT HOME us");
+        for nth in 0..200 {
+            assert_eq!(run(cluster, 5, &format!("SETNX lock:{nth} 2")), Value::Integer(0));
+        }
+    });
+}
+
+/// The votes of `eu` on the crash of n4 arrive when it is back.
+#[test]
+fn restarted_node_is_not_declared_dead_on_the_late_word_of_another_region() {
+    simulate(|| {
+        let cluster = &mut start("--home any");
+        cluster.kill(4);
+        cluster.stall(&[1, 2, 3], &[5, 6]);
+        // Its neighbours then miss its heartbeats.
+        thread::sleep(Duration::from_millis(500));
+        cluster.launch(4);
+        thread::sleep(Duration::from_millis(fastrand::u64(20..60)));
+        cluster.heal();
+        settle();
+        for node in [5, 6] {
+            assert_eq!(cluster.log_text(node).matches("link down peer=n4").count(), 1, "n{node}");
+        }
+    });
+}
+
 fn wait_for(client: &mut Client, replicas: i64) -> i64 {
     match client.run(&format!("WAIT {replicas} 3000")) {
         Ok(Value::Integer(count)) => count,

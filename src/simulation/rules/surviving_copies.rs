@@ -344,6 +344,27 @@ fn snapshot_of_a_running_node_keeps_no_deleted_key_while_the_third_replica_is_aw
 }
 
 #[test]
+fn snapshot_that_is_restarted_in_isolation_keeps_no_deleted_key() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        fill_vnodes(cluster);
+        settle();
+        let older = cluster.back_up(3);
+        run_each(cluster, 1, 0..FILLERS, "DEL filler:#");
+        raise_watermarks(cluster);
+        cluster.kill(2);
+        cluster.partition(&[3], &[1]);
+        restart_on(cluster, 3, &older);
+        settle();
+        assert!(cluster.terminate(3).success());
+        cluster.heal();
+        cluster.launch(3);
+        settle();
+        assert_eq!(replica_size(cluster, 3), Value::Integer(0));
+    });
+}
+
+#[test]
 fn snapshot_that_is_restarted_in_isolation_erases_no_later_write() {
     simulate(|| {
         let cluster = &mut start(3, EVENTUAL, "");
