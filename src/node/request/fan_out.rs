@@ -21,6 +21,7 @@ use kvorum_command::spec::ReplyMerge;
 use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_coordinator::admission::AdmissionError;
 use kvorum_resp::reply::Reply;
+use kvorum_ring::database::Database;
 use kvorum_storage::store::vnode_set::VnodeSet;
 
 use super::flush::has_valid_flush_args;
@@ -156,8 +157,11 @@ impl Router {
             FanOutCommand::Keys => {
                 // As for a script, a waiter must not keep its thread's other tasks.
                 let _long = store.enter_script();
-                let list = || scan::list(&all, (database, request.args[1]), vnodes, out);
-                self.read_at_one_instant(&all, vnodes.iter().copied(), list);
+                let mut list =
+                    |vnodes: &[VnodeId]| scan::list(&all, (database, request.args[1]), vnodes, out);
+                if !self.read_sparse(&all, database, vnodes, &mut list) {
+                    self.read_at_one_instant(&all, vnodes.iter().copied(), || list(vnodes));
+                }
             }
             FanOutCommand::RandomKey => {
                 scan::random_key(&all, &mut batch.random, database, vnodes, out)
@@ -207,6 +211,30 @@ impl Router {
         }
         self.engine.require_scan_commit(batch, vnodes.iter().copied());
         DONE
+    }
+
+    /// Runs `read` at one instant on those of `vnodes` that have keys, if most are empty. Returns
+    /// whether it has. Once they are locked, the total shows that no other vnode has got a key.
+    fn read_sparse(
+        &self,
+        reader: &PerVnodeReader<'_>,
+        database: Database,
+        vnodes: &[VnodeId],
+        read: &mut dyn FnMut(&[VnodeId]),
+    ) -> bool {
+        let (store, mut is_read) = (reader.store, false);
+        if store.exact_total(database).is_some_and(|total| total < vnodes.len() / 2) {
+            let count = |vnode: &VnodeId| store.exact_count(*vnode, database);
+            let filled = Vec::from_iter(vnodes.iter().copied().filter(|it| count(it) != Some(0)));
+            self.read_at_one_instant(reader, filled.iter().copied(), || {
+                let sum: Option<usize> = filled.iter().map(count).sum();
+                is_read = sum.is_some() && sum == store.exact_total(database);
+                if is_read {
+                    read(&filled);
+                }
+            });
+        }
+        is_read
     }
 
     /// Runs `read` while `vnodes` cannot change, so that it sees no part of a transaction. The

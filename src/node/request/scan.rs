@@ -75,11 +75,18 @@ pub(super) struct PerVnodeReader<'a> {
     pub(super) error: Cell<Option<io::Error>>,
 }
 
+impl PerVnodeReader<'_> {
+    /// A running transaction changes the count, so only the published one needs no lock.
+    #[inline(never)] // Keeps the loops over all vnodes short.
+    fn live_under_lock(&self, vnode: VnodeId, database: Database) -> usize {
+        self.read(vnode, |_| self.store.live_in(vnode, database)).unwrap_or(0)
+    }
+}
+
 impl KeySource for PerVnodeReader<'_> {
+    #[inline(always)]
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
-        // A running transaction changes the count, so only the published one needs no lock.
-        let under_lock = || self.read(vnode, |_| self.store.live_in(vnode, database));
-        self.store.exact_count(vnode, database).or_else(under_lock).unwrap_or(0)
+        self.exact_count(vnode, database).unwrap_or_else(|| self.live_under_lock(vnode, database))
     }
 
     fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
@@ -240,7 +247,9 @@ pub(super) fn scan(
     while at.vnode.0 <= end && seen < scan.count && blocks < blocks_max {
         let live = source.live_in(at.vnode, database);
         if live == 0 {
-            at = ScanCursor { vnode: VnodeId(at.vnode.0 + 1), position: 0 };
+            let may_have_keys = |&it: &u16| source.exact_count(VnodeId(it), database) != Some(0);
+            let next = (at.vnode.0 + 1..end + 1).find(may_have_keys).unwrap_or(end + 1);
+            at = ScanCursor { vnode: VnodeId(next), position: 0 };
             continue;
         }
         let missing = (scan.count - seen) as u64;
