@@ -178,19 +178,29 @@ impl<'a> LockedVnode<'a> {
 /// So many locked vnodes are searched one by one.
 const SCANNED_VNODES_MAX: usize = 16;
 
-/// Finds a locked vnode. They are in ascending order, except for those that were locked later.
+/// The index of a locked vnode. They are in ascending order, except for those that were locked later.
 #[inline(always)]
-fn find_locked<'l, 'a>(
-    all: &'l mut [LockedVnode<'a>],
-    vnode: VnodeId,
-) -> Option<&'l mut LockedVnode<'a>> {
+fn position_of(all: &[LockedVnode<'_>], vnode: VnodeId) -> Option<usize> {
     if unlikely!(all.len() > SCANNED_VNODES_MAX)
         && let Ok(at) = all.binary_search_by_key(&vnode, |locked| locked.vnode)
         && all[at].vnode == vnode
     {
-        return Some(&mut all[at]);
+        return Some(at);
     }
-    all.iter_mut().find(|locked| locked.vnode == vnode)
+    all.iter().position(|locked| locked.vnode == vnode)
+}
+
+#[inline(always)]
+fn find_locked<'l, 'a>(all: &'l [LockedVnode<'a>], vnode: VnodeId) -> Option<&'l LockedVnode<'a>> {
+    all.get(position_of(all, vnode)?)
+}
+
+#[inline(always)]
+fn find_locked_mut<'l, 'a>(
+    all: &'l mut [LockedVnode<'a>],
+    vnode: VnodeId,
+) -> Option<&'l mut LockedVnode<'a>> {
+    all.get_mut(position_of(all, vnode)?)
 }
 
 /// A transaction: exclusive access to a set of vnodes, committed to the log on drop. Keys of other
@@ -305,7 +315,7 @@ impl<'a> TxnGuard<'a> {
 
     /// Write access to a vnode; `None` if it is not locked.
     pub fn write_vnode(&mut self, vnode: VnodeId) -> Option<VnodeWrite<'_>> {
-        let locked = find_locked(&mut self.locked, vnode)?;
+        let locked = find_locked_mut(&mut self.locked, vnode)?;
         Some(VnodeWrite {
             last_accessed: Default::default(),
             has_viewed_large: Default::default(),
@@ -326,7 +336,7 @@ impl<'a> TxnGuard<'a> {
 
     /// Read access to a vnode; `None` if it is not locked.
     pub fn read_vnode(&self, vnode: VnodeId) -> Option<VnodeRead<'_>> {
-        let locked = self.locked.iter().find(|locked| locked.vnode == vnode)?;
+        let locked = find_locked(&self.locked, vnode)?;
         Some(VnodeRead {
             table: locked.table.table(),
             seed: self.store.seed(),
@@ -340,7 +350,7 @@ impl<'a> TxnGuard<'a> {
 
     /// Number of keys with a value that a vnode has in `database`.
     pub fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
-        let locked = self.locked.iter().find(|locked| locked.vnode == vnode);
+        let locked = find_locked(&self.locked, vnode);
         match locked.and_then(|locked| locked.state.as_ref()) {
             Some(state) => state.live_in(database),
             None => self.store.state(vnode).live_in(database),
@@ -349,7 +359,7 @@ impl<'a> TxnGuard<'a> {
 
     /// [`Store::expired_in`] for a locked vnode.
     pub fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {
-        let Some(locked) = self.locked.iter().find(|locked| locked.vnode == vnode) else {
+        let Some(locked) = find_locked(&self.locked, vnode) else {
             return 0;
         };
         let hashes = match &locked.state {
@@ -565,7 +575,7 @@ impl<'a> TxnGuard<'a> {
         (from, vnode, key): (u32, VnodeId, Option<&[u8]>),
         positions: &PositionMap,
     ) {
-        let locked = find_locked(&mut self.locked, vnode).expect("a changed vnode is locked");
+        let locked = find_locked_mut(&mut self.locked, vnode).expect("a changed vnode is locked");
         let state = locked.state(self.store);
         if unlikely!(is_staged(state.cleared_at)) {
             state.cleared_at = positions.resolve(state.cleared_at.offset);
@@ -752,7 +762,7 @@ impl TxnGuard<'_> {
     /// Points the block of `key` to `to` if its frame was at `from`.
     fn relocate(&mut self, vnode: VnodeId, key: &[u8], from: LogPosition, to: LogPosition) {
         let hash = self.store.seed().hash_key(key);
-        let locked = self.locked.iter_mut().find(|locked| locked.vnode == vnode);
+        let locked = find_locked_mut(&mut self.locked, vnode);
         let table = &mut locked.expect("a changed vnode is locked").table.table_mut();
         relocate_block(table, hash, key, from, to);
     }
