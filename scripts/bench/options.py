@@ -132,8 +132,8 @@ def parse(summaries: dict[str, str], commands: Collection[str]) -> Options:
     options.subjects = list(summaries if "all" in names else dict.fromkeys(names))
     options.rounds = options.rounds or (3 if options.quick else 5)
     is_partial = options.match.pattern or options.commands or options.scale != 1
-    if options.write_docs and (is_partial or options.old):
-        parser.error("--write-docs does not go with --match, --commands, --scale or --old")
+    if options.write_docs and is_partial:
+        parser.error("--write-docs does not go with --match, --commands or --scale")
     return options
 
 

@@ -98,6 +98,7 @@ def describe_run(options: Options, subject: str, programs: Iterable[str]) -> str
     words = ["scripts/bench.sh", subject, *["--quick"] * options.quick]
     words += [f"--scale={options.scale}"] * (options.scale != 1)
     words += [f"--peers={','.join(options.peers)}"] * (subject == "one")
+    words += ["--old=FILE"] if options.old else []
     for name in SETTINGS.split():
         if value := getattr(options, name):
             words.append(f"--{name.replace('_', '-')}={shlex.quote(str(value))}")
@@ -107,7 +108,7 @@ def describe_run(options: Options, subject: str, programs: Iterable[str]) -> str
         commit = subprocess.getoutput("git rev-parse --short HEAD")
         changes = subprocess.getoutput("git status --porcelain src Cargo.toml Cargo.lock")
         versions[0] += f" at `{commit}`{' with changes' if changes else ''}"
-    versions += [f"old: `{options.old}`"] if options.old else []
+    versions += [f"old: {read_version(options.programs['old'])}"] if options.old else []
     cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return (
