@@ -42,6 +42,16 @@ impl OpenDocument {
         OpenDocument { index: TextIndex::of(&text), text: stored.lz4.then(|| text.into_owned()) }
     }
 
+    /// Only decompresses a string.
+    pub fn without_index(stored: PackedBytes<'_>) -> OpenDocument {
+        let text = stored.unpack().expect("stored LZ4 blocks are valid");
+        OpenDocument { index: TextIndex::NONE.clone(), text: Some(text.into_owned()) }
+    }
+
+    pub(super) fn text(&self) -> Option<&[u8]> {
+        self.text.as_deref()
+    }
+
     /// Whether it is for a compressed document.
     pub const fn has_text(&self) -> bool {
         self.text.is_some()
@@ -93,7 +103,7 @@ impl<'a> DocumentText<'a> {
 
     /// The text.
     pub fn bytes(&self) -> &[u8] {
-        self.open.as_ref().and_then(|open| open.text.as_deref()).unwrap_or(&self.bytes)
+        self.open.as_ref().and_then(|open| open.text()).unwrap_or(&self.bytes)
     }
 
     /// Starts a request's searches.

@@ -22,6 +22,7 @@ pub mod gc;
 pub mod mutation;
 pub mod number;
 pub mod omission;
+pub mod open_string;
 pub mod outdated_increments;
 pub mod packed_editor;
 pub mod packed_entry;

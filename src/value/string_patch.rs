@@ -202,8 +202,13 @@ impl Entry {
 
     /// The dot of the only string or document.
     pub fn only_value_dot(&self) -> Option<Dot> {
-        let string = || self.string.as_single().filter(|_| !self.has_large_collection());
-        only_document(self).map(|(dot, _)| dot).or_else(|| Some(string()?.0))
+        let string = || self.only_string_dot().filter(|_| !self.has_large_collection());
+        only_document(self).map(|(dot, _)| dot).or_else(string)
+    }
+
+    /// The dot of its string, unless that has siblings.
+    pub fn only_string_dot(&self) -> Option<Dot> {
+        Some(self.string.as_single()?.0)
     }
 
     /// Stores [that value](Self::only_value_dot), which `dot` has written, as `packed`.

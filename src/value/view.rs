@@ -142,6 +142,11 @@ pub trait KeyReader {
         Arc::new(OpenDocument::new(stored))
     }
 
+    /// The same for the visible string of `key`, which is `stored`. `None` if it would not be kept.
+    fn open_string(&self, _key: &[u8], _stored: PackedBytes<'_>) -> Option<Arc<OpenDocument>> {
+        None
+    }
+
     /// The version vector of `key`.
     fn version_vector(&self, key: &[u8]) -> VersionVector {
         self.history(key).map(|entry| entry.context().vector_dots()).unwrap_or_default()

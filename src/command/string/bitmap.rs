@@ -22,11 +22,11 @@ use kvorum_base::events::EventClass;
 use kvorum_base::limits::VALUE_SIZE_MAX;
 use kvorum_value::mutation::{Expire, Mutation};
 use kvorum_value::number::parse_strict_integer;
+use kvorum_value::open_string::OpenString;
 use kvorum_value::string_patch::StringEdit;
 use kvorum_value::view::KeyView;
 
 use super::SET;
-use super::range::current_string;
 
 pub(super) const SETBIT: KeyEvents = &[KeyEvent::new(EventClass::String, "setbit")];
 
@@ -97,7 +97,7 @@ pub(crate) fn setbit(call: &mut CommandContext<'_, '_>) {
             _ => return Err(BitmapError::Bit.into()),
         };
         let view = call.views.view(key);
-        let string = current_string(view.as_ref())?;
+        let string = OpenString::of(call.views, key, view.as_ref())?;
         let (at, mask) = ((position >> 3) as usize, 0x80 >> (position & 7));
         let was = bit_at(&string, position);
         if was != on || at >= string.len() {
@@ -116,7 +116,7 @@ pub(crate) fn getbit(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let position = parse_offset(call.args[2])?;
         let view = call.views.view(call.args[1]);
-        let string = current_string(view.as_ref())?;
+        let string = OpenString::of(call.views, call.args[1], view.as_ref())?;
         call.reply.integer(i64::from(bit_at(&string, position)));
         Ok(())
     });
@@ -211,7 +211,7 @@ pub(crate) fn bitcount(call: &mut CommandContext<'_, '_>) {
             _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(call.args[1]);
-        let string = current_string(view.as_ref())?;
+        let string = OpenString::of(call.views, call.args[1], view.as_ref())?;
         // Checked before clamping, as in Redis. It matters if both ends precede the string.
         let backward = span.start < 0 && span.end.is_some_and(|end| end < 0 && span.start > end);
         let bits = if backward { 0..0 } else { span.bits(string.len()) };
@@ -241,7 +241,7 @@ pub(crate) fn bitpos(call: &mut CommandContext<'_, '_>) {
             _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(call.args[1]);
-        let string = current_string(view.as_ref())?;
+        let string = OpenString::of(call.views, call.args[1], view.as_ref())?;
         let bits = span.bits(string.len());
         let found = match find_bit(&string, bits.clone(), wanted) {
             Some(position) => position as i64,
@@ -361,7 +361,7 @@ pub(crate) fn bitop(call: &mut CommandContext<'_, '_>) {
         }
         let mut strings = Vec::with_capacity(views.len());
         for view in &views {
-            strings.push(current_string(view.as_ref())?);
+            strings.push(view.as_ref().map_or(Ok(Cow::default()), KeyView::string)?);
         }
         let len = strings.iter().map(|string| string.len()).max().unwrap_or(0);
         if len > 0 {

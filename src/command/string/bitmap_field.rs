@@ -18,10 +18,10 @@ use crate::spec::parse::{is_keyword, parse_i64};
 use kvorum_base::limits::VALUE_SIZE_MAX;
 use kvorum_value::mutation::Mutation;
 use kvorum_value::number::parse_strict_integer;
+use kvorum_value::open_string::OpenString;
 use kvorum_value::string_patch::StringEdit;
 
 use super::bitmap::{BitmapError, SETBIT, checked_offset, parse_offset};
-use super::range::current_string;
 
 /// The type of a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -234,7 +234,7 @@ pub(crate) fn bitfield(call: &mut CommandContext<'_, '_>) {
         let len =
             ops.iter().filter(|op| op.is_write()).map(BitfieldOp::required_len).max().unwrap_or(0);
         let view = call.views.view(key);
-        let string = current_string(view.as_ref())?;
+        let string = OpenString::of(call.views, key, view.as_ref())?;
         if len > VALUE_SIZE_MAX {
             return Err(CommandError::TooLong);
         }
@@ -264,7 +264,7 @@ pub(crate) fn bitfield_ro(call: &mut CommandContext<'_, '_>) {
             return Err(BitmapError::ReadOnly.into());
         }
         let view = call.views.view(call.args[1]);
-        let string = current_string(view.as_ref())?;
+        let string = OpenString::of(call.views, call.args[1], view.as_ref())?;
         call.reply.array(ops.len());
         for op in &ops {
             call.reply.integer(op.field_type.read(&string, op.bit_offset) as i64);

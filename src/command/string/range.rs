@@ -1,25 +1,17 @@
 //! Substring commands: APPEND, STRLEN, GETRANGE and SETRANGE.
 
-use std::borrow::Cow;
-
 use crate::spec::CommandContext;
 use crate::spec::error::{CommandError, reply_or_error};
 use crate::spec::event::{KeyEvent, KeyEvents};
 use crate::spec::parse::{grown_len, parse_i64};
 use kvorum_base::events::EventClass;
 use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::open_string::OpenString;
 use kvorum_value::string_patch::StringEdit;
 use kvorum_value::view::KeyView;
 
 const APPEND: KeyEvents = &[KeyEvent::new(EventClass::String, "append")];
 const SETRANGE: KeyEvents = &[KeyEvent::new(EventClass::String, "setrange")];
-
-/// The string to modify; empty if the key does not exist.
-pub(super) fn current_string<'v, 'a>(
-    view: Option<&'v KeyView<'_>>,
-) -> Result<Cow<'v, [u8]>, CommandError<'a>> {
-    Ok(view.map_or(Ok(Cow::default()), KeyView::string)?)
-}
 
 /// The string's length without decompressing it; 0 if the key does not exist.
 fn string_len<'a>(view: Option<&KeyView<'_>>) -> Result<usize, CommandError<'a>> {
@@ -69,10 +61,9 @@ fn slice(string: &[u8], start: i64, end: i64) -> &[u8] {
 pub(crate) fn getrange(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (start, end) = (parse_i64(call.args[2])?, parse_i64(call.args[3])?);
-        match call.views.view(call.args[1]) {
-            Some(view) => call.reply.bulk(slice(&view.string()?, start, end)),
-            None => call.reply.bulk(&[]),
-        }
+        let view = call.views.view(call.args[1]);
+        let string = OpenString::of(call.views, call.args[1], view.as_ref())?;
+        call.reply.bulk(slice(&string, start, end));
         Ok(())
     });
 }

@@ -94,6 +94,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         self.views.open_document(key, dot, stored)
     }
 
+    fn open_string(&self, key: &[u8], stored: PackedBytes<'_>) -> Option<Arc<OpenDocument>> {
+        self.views.open_string(key, stored)
+    }
+
     fn version_vector(&self, key: &[u8]) -> VersionVector {
         self.views.version_vector(key)
     }

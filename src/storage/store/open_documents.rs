@@ -1,5 +1,5 @@
 //! A cache of the long documents that commands search: their index, and their text if the stored
-//! one is compressed.
+//! one is compressed. It also has the text of [strings](kvorum_value::open_string) that are read in parts.
 //!
 //! An item is valid for one dot, and equal dots mean equal values, so no change has to remove one.
 //! A patch carries it over to its own dot. Items go when they have rested, or when others need the
@@ -112,17 +112,18 @@ impl Store {
     }
 
     /// See [`KeyReader::open_document`](kvorum_value::view::KeyReader::open_document).
-    pub(super) fn open_document(
+    /// It calls `open` unless the cache has the value.
+    pub(super) fn open_value(
         &self,
         (key, now): (&[u8], UnixMs),
-        dot: Dot,
-        stored: PackedBytes<'_>,
+        (dot, stored): (Dot, PackedBytes<'_>),
+        open: fn(PackedBytes<'_>) -> OpenDocument,
     ) -> Arc<OpenDocument> {
         let cache = &self.open_documents;
         if let Some(document) = cache.get(key, dot, now).filter(|it| it.has_text() == stored.lz4) {
             return document;
         }
-        let document = Arc::new(OpenDocument::new(stored));
+        let document = Arc::new(open(stored));
         let item = CacheItem { dot, document: document.clone(), used_at: now };
         cache.take(key);
         if let Some(space) = self.document_quota().checked_sub(item.memory(key)) {

@@ -817,6 +817,10 @@ impl KeyReader for TxnGuard<'_> {
         self.read(key).expect("a key that was seen is locked").open_document(key, dot, stored)
     }
 
+    fn open_string(&self, key: &[u8], stored: PackedBytes<'_>) -> Option<Arc<OpenDocument>> {
+        self.read(key)?.open_string(key, stored)
+    }
+
     fn version_vector(&self, key: &[u8]) -> VersionVector {
         self.read(key).map(|keys| keys.version_vector(key)).unwrap_or_default()
     }

@@ -87,7 +87,17 @@ impl KeyReader for VnodeRead<'_> {
     }
 
     fn open_document(&self, key: &[u8], dot: Dot, stored: PackedBytes<'_>) -> Arc<OpenDocument> {
-        self.store.open_document((key, self.now), dot, stored)
+        self.store.open_value((key, self.now), (dot, stored), OpenDocument::new)
+    }
+
+    fn open_string(&self, key: &[u8], stored: PackedBytes<'_>) -> Option<Arc<OpenDocument>> {
+        let dot = match self.find(self.seed.hash_key(key), key)?.encoding() {
+            Encoding::Plain(plain) => plain.dot,
+            Encoding::Entry(bytes) => decoded(bytes).only_string_dot()?,
+            Encoding::Large(entry) => entry.only_string_dot()?,
+            Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => return None,
+        };
+        Some(self.store.open_value((key, self.now), (dot, stored), OpenDocument::without_index))
     }
 
     fn version_vector(&self, key: &[u8]) -> VersionVector {

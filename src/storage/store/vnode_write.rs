@@ -197,7 +197,11 @@ impl KeyReader for VnodeWrite<'_> {
     }
 
     fn open_document(&self, key: &[u8], dot: Dot, stored: PackedBytes<'_>) -> Arc<OpenDocument> {
-        self.store.open_document((key, self.now), dot, stored)
+        self.store.open_value((key, self.now), (dot, stored), OpenDocument::new)
+    }
+
+    fn open_string(&self, key: &[u8], stored: PackedBytes<'_>) -> Option<Arc<OpenDocument>> {
+        self.read().open_string(key, stored)
     }
 
     fn version_vector(&self, key: &[u8]) -> VersionVector {
