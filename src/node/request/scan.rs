@@ -118,9 +118,10 @@ impl KeySource for PerVnodeReader<'_> {
     }
 }
 
+/// The vnodes that it has not locked count as empty.
 impl KeySource for TxnGuard<'_> {
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
-        TxnGuard::live_in(self, vnode, database)
+        self.read_vnode(vnode).map_or(0, |_| TxnGuard::live_in(self, vnode, database))
     }
 
     fn expired_in(&self, vnode: VnodeId, database: Database, budget: &mut usize) -> usize {

@@ -1,7 +1,8 @@
 //! Commands over all keys inside a transaction: DBSIZE, KEYS, RANDOMKEY, SCAN, FLUSHALL, FLUSHDB.
 //!
 //! They work only if one node coordinates all keys. From the first such command on, the transaction
-//! holds all vnode locks.
+//! holds all vnode locks. A `linear` group runs them as transactions even if they come alone; DBSIZE
+//! and SCAN then lock only what they read.
 
 use kvorum_base::id::VnodeId;
 use kvorum_command::args::scan::ScanArgs;
@@ -32,10 +33,18 @@ impl TxnExecutor<'_, '_> {
         };
         let database = Database(database);
         self.read_commit = None;
-        let (main, all) = self.executor.role.vnode_counts();
-        let count = if is_part { all } else { main };
+        let (store, is_alone) =
+            (&self.executor.engine.store, is_part && self.executor.scope.is_some());
+        if is_alone
+            && kind == FanOutCommand::DbSize
+            && let Some(count) = store.exact_total(database)
+        {
+            return out.integer(count as i64);
+        }
         let vnodes: Vec<VnodeId> = self.executor.own_vnodes().map(VnodeId).collect();
-        if let Err(why) = self.lock_all(&vnodes, is_part) {
+        if !(is_alone && kind == FanOutCommand::Scan)
+            && let Err(why) = self.lock_all(&vnodes, is_part)
+        {
             return out.error(why);
         }
         match kind {
@@ -45,14 +54,7 @@ impl TxnExecutor<'_, '_> {
                 scan::random_key(self.txn, self.random, database, &vnodes, out)
             }
             FanOutCommand::Scan => match ScanArgs::parse(args) {
-                Ok(scan) if !scan::is_valid_cursor(scan.cursor, count) => {
-                    out.error("ERR invalid cursor")
-                }
-                Ok(scan) => {
-                    let rest =
-                        &vnodes[vnodes.partition_point(|vnode| *vnode < scan.cursor.vnode)..];
-                    scan::scan(self.txn, (database, &scan), rest, count, out);
-                }
+                Ok(scan) => self.scan((database, &scan), &vnodes, is_part, out),
                 Err(error) => out.error(error.to_string()),
             },
             FanOutCommand::Flush | FanOutCommand::FlushDb if !has_valid_flush_args(args) => {
@@ -60,6 +62,40 @@ impl TxnExecutor<'_, '_> {
             }
             FanOutCommand::Flush => self.flush(None, &vnodes, out),
             FanOutCommand::FlushDb => self.flush(Some(database), &vnodes, out),
+        }
+    }
+
+    /// Locks the vnodes that it needs to find its keys, unless it has them. It passes the empty ones,
+    /// since a scan need not return a key that is added meanwhile.
+    fn scan(
+        &mut self,
+        (database, scan): (Database, &ScanArgs<'_>),
+        vnodes: &[VnodeId],
+        is_part: bool,
+        out: &mut Reply,
+    ) {
+        let (main, all) = self.executor.role.vnode_counts();
+        let (store, count) = (&self.executor.engine.store, if is_part { all } else { main });
+        if !scan::is_valid_cursor(scan.cursor, count) {
+            return out.error("ERR invalid cursor");
+        }
+        let mut rest = &vnodes[vnodes.partition_point(|vnode| *vnode < scan.cursor.vnode)..];
+        let (mut unlocked, mut keys) = (Vec::new(), 0);
+        for (nth, &vnode) in rest.iter().enumerate() {
+            let live = store.exact_count(vnode, database);
+            if live != Some(0) && self.txn.read_vnode(vnode).is_none() {
+                unlocked.push(vnode);
+                // The cursor may have passed most of the first vnode.
+                keys += if nth > 0 { live.unwrap_or(0) } else { 0 };
+            }
+            if keys >= scan.count {
+                rest = &rest[..=nth];
+                break;
+            }
+        }
+        match if unlocked.is_empty() { Ok(()) } else { self.lock_more(&unlocked) } {
+            Ok(()) => scan::scan(self.txn, (database, scan), rest, count, out),
+            Err(why) => out.error(why),
         }
     }
 
