@@ -160,7 +160,7 @@ impl BucketSet {
     pub const ALL: BucketSet = BucketSet([u64::MAX; 4]);
 
     /// The set with these bits.
-    pub(crate) const fn from_words(words: [u64; 4]) -> BucketSet {
+    pub const fn from_words(words: [u64; 4]) -> BucketSet {
         BucketSet(words)
     }
 

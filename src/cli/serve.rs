@@ -248,9 +248,9 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
 /// has lost one keeps its locks.
 ///
 /// # Errors
-/// The node is still loading, so another start would end the same way.
+/// The node is still loading and has just written that page, so another start would end the same way.
 async fn record_lost_page(node: &Node, node_state: Arc<NodeState>) -> io::Result<()> {
-    if node.engine.is_loading() {
+    if node.engine.is_loading() && !node.engine.has_lost_adopted_page() {
         return Err(io::Error::other("its disk does not return what was written to it"));
     }
     warn!("restarting to rebuild the page file; no write is lost, and clients must reconnect");

@@ -41,6 +41,7 @@ impl DataLimiter {
         let headroom = free.min(for_copy.unwrap_or(0) + for_pages);
         let space = DiskSpace { used: used + headroom, free: free - headroom };
         let is_low = is_low(space, bytes, was_low);
+        self.poll_checkpoint_space(space, bytes);
         for log in logs() {
             log.record_space(space, is_low);
             log.set_space_watcher(&self.engine.space_changed);
@@ -73,6 +74,21 @@ impl DataLimiter {
                 engine.wake_compaction();
             }
         }
+    }
+
+    /// Checkpoints only save time, so they take neither what `maxdisk` keeps for the data, nor the
+    /// reserve of a disk with logs of `log_bytes`.
+    fn poll_checkpoint_space(&self, DiskSpace { used, free }: DiskSpace, log_bytes: u64) {
+        let groups = self.engine.attached();
+        let stores = || groups.iter().chain([&self.engine]).map(|it| &it.store);
+        let spaces = stores().map(|store| store.checkpoint_space());
+        let (taken, needed) = spaces.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        let (more, maxdisk) =
+            (needed.saturating_sub(taken).min(free), self.engine.data_limits().disk);
+        let lacks_space = needed > 0
+            && (is_low(DiskSpace { used: used + more, free: free - more }, log_bytes, true)
+                || maxdisk > 0 && self.engine.disk_claim() + needed > maxdisk);
+        stores().for_each(|store| store.checkpoint.set_lacks_space(lacks_space));
     }
 
     /// Tells each log how large a write its replicas can store. A frame that they cannot would hold up

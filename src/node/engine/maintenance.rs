@@ -181,9 +181,11 @@ impl Engine {
         replay_deferred(log, &self.store, &mut report)?;
         self.record_damage(&report)?;
         let keys: usize = self.vnodes().map(|vnode| self.store.counts(vnode).live).sum();
-        if report.bytes > 0 {
+        let has_checkpoint = self.store.checkpoint.was_restored();
+        if report.bytes > 0 || has_checkpoint {
             let (megabytes, seconds) = (report.bytes / 1_000_000, report.seconds);
-            info!("recovered {keys} keys from {megabytes} MB of log in {seconds:.1} s");
+            let source = if has_checkpoint { "a checkpoint and " } else { "" };
+            info!("recovered {keys} keys from {source}{megabytes} MB of log in {seconds:.1} s");
         }
         if !had_bounds
             && bounds::are_recorded(log)

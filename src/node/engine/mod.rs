@@ -12,6 +12,7 @@ pub(super) mod data_loss;
 mod defragmenter;
 pub mod jobs;
 pub(super) mod last_txns;
+pub mod loading;
 mod maintenance;
 pub mod scrub;
 mod usage;
@@ -20,7 +21,6 @@ mod write_size;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -46,6 +46,7 @@ use kvorum_storage::store::spill_backlog::SpillBacklog;
 use data_loss::{DamagedVnodes, LogOutages};
 use defragmenter::Defragmenter;
 use jobs::{BackgroundJob, JobStats};
+use loading::LoadingStats;
 use maintenance::Maintenance;
 use scrub::Scrubber;
 
@@ -77,19 +78,6 @@ pub struct MemoryStats {
     pub defrag_percent: u64,
 }
 
-/// Progress of WAL replay at startup.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LoadingStats {
-    /// Bytes read.
-    pub done: u64,
-    /// Total bytes to read.
-    pub total: u64,
-    /// When the node was created.
-    pub started: UnixMs,
-    /// Time spent so far.
-    pub elapsed: Duration,
-}
-
 /// The state of the WAL, for INFO.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PersistenceStats {
@@ -115,7 +103,13 @@ pub struct PersistenceStats {
     pub log_bytes: u64,
     /// Bytes that the page files take on the disk.
     pub page_file_bytes: u64,
-    /// Bytes of live records in them.
+    /// Bytes of the checkpoints.
+    pub checkpoint_bytes: u64,
+    /// Checkpoints written since the stores were loaded.
+    pub checkpoints_written: u64,
+    /// Stores that were loaded from a checkpoint.
+    pub checkpoints_restored: u64,
+    /// Bytes of the live records in the segments.
     pub live_bytes: u64,
     /// Number of segments.
     pub segments: u64,
@@ -328,6 +322,9 @@ impl Engine {
             all.syncs_delayed += group.syncs_delayed;
             all.log_bytes += group.log_bytes;
             all.page_file_bytes += group.page_file_bytes;
+            all.checkpoint_bytes += group.checkpoint_bytes;
+            all.checkpoints_written += group.checkpoints_written;
+            all.checkpoints_restored += group.checkpoints_restored;
             all.live_bytes += group.live_bytes;
             all.segments += group.segments;
         }
@@ -357,6 +354,9 @@ impl Engine {
             syncs_delayed: health.delayed_syncs,
             log_bytes: lanes.map(|lane| log.lane_bytes(lane)).sum(),
             page_file_bytes: self.store.page_file_size(),
+            checkpoint_bytes: self.store.checkpoint.size(),
+            checkpoints_written: self.store.checkpoint.written(),
+            checkpoints_restored: self.store.checkpoint.was_restored().into(),
             live_bytes: self.store.stored(|_| true),
             segments: (sealed + log.lanes()) as u64,
             lanes: log.lanes() as u64,
@@ -368,16 +368,6 @@ impl Engine {
     /// How often the data directory has been started, including this time.
     pub fn start_count(&self) -> u32 {
         self.node_state.incarnation().start
-    }
-
-    /// Progress of WAL replay; `None` once it has finished.
-    pub fn loading(&self) -> Option<LoadingStats> {
-        self.is_loading().then(|| LoadingStats {
-            done: self.progress.bytes_done.load(Ordering::Relaxed),
-            total: self.progress.bytes_total.load(Ordering::Relaxed),
-            started: self.started,
-            elapsed: self.progress.started_at.get().map_or(Duration::ZERO, Instant::elapsed),
-        })
     }
 
     /// Whether the WAL is still being replayed, so that only a few commands may run. Checked before

@@ -1,5 +1,5 @@
-//! Runs the [scrub](kvorum_storage::scrub) of the node's logs and metadata files: once a week, or on
-//! request.
+//! Runs the [scrub](kvorum_storage::scrub) of the node's logs and metadata files: once a week, after
+//! a start from a checkpoint, or on request.
 
 use std::io;
 use std::sync::Arc;
@@ -100,7 +100,12 @@ impl Engine {
         scrubber.ended_ms.store(last.0, Relaxed);
         loop {
             let _ = timeout(CHECK_INTERVAL, scrubber.wake.notified()).await;
-            if scrubber.is_requested.load(Relaxed) || scrubber.is_due(clock::now()) {
+            // Such a start has not read the log.
+            let is_unverified = scrubber.rate.load(Relaxed) > 0
+                && scrubber.begun.load(Relaxed) == 0
+                && self.persistence().checkpoints_restored > 0;
+            if scrubber.is_requested.load(Relaxed) || is_unverified || scrubber.is_due(clock::now())
+            {
                 scrubber.is_running.store(true, Relaxed);
                 self.scrub().await;
                 scrubber.is_requested.store(false, Relaxed);

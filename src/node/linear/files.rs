@@ -31,6 +31,7 @@ use kvorum_raft::state_machine::HardState;
 use kvorum_ring::topology::groups::GroupId;
 use kvorum_storage::log::disk::{FileMode, if_exists, local_disk};
 use kvorum_storage::node_state::{GROUPS_DIR, replace, reserve_replacement};
+use kvorum_storage::store::checkpoint::remove_derived_files;
 
 const MAGIC: &[u8] = b"KVGROUP";
 const FORMAT: u16 = 1;
@@ -223,6 +224,7 @@ impl GroupFiles {
 
     fn move_log(&self, to: &Path) -> io::Result<()> {
         self.forget_log()?;
+        remove_derived_files(&*local_disk(), &self.log_dir());
         match local_disk().rename(&self.log_dir(), to) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             renamed => renamed.and_then(|()| sync_dir(&self.dir)),

@@ -299,6 +299,7 @@ impl StoreLoader {
         let store =
             Store::with_log(self.options.topology.main_vnodes(), node.store.seed(), log.clone());
         let store = Arc::new(store.with_token_signer(*node.store.token_signer()));
+        self.group.page_owners.hand_over(&store);
         let (log, node_state) = (Some(log.clone()), node.node_state.clone());
         let engine =
             Engine::new(store, log, node_state, GROUP_ACTOR, self.options.segment_size, metrics);

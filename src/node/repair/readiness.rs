@@ -16,6 +16,7 @@ use kvorum_runtime::{info, warn};
 
 use super::RepairService;
 use super::absent_peers::join_node_names;
+use crate::engine::loading::LoadingStats;
 
 /// How long a node may be unready before that is logged, and how often it is logged again.
 const LOG_AFTER_MS: u64 = 5_000;
@@ -34,8 +35,8 @@ impl RepairService {
         if let Some(why) = self.cluster.disk.status().unready_reason() {
             return Some(why.to_owned());
         }
-        if self.engine.is_loading() {
-            return Some("is loading its log".to_owned());
+        if let Some(own) = self.engine.loading() {
+            return Some(self.engine.loading_with_groups().unwrap_or(own).phrase());
         }
         if self.cluster.unsettled.read(PendingSync::has_met_no_peer) {
             let others = self.cluster.peers().map(|peer| self.cluster.routes.node(peer)).collect();
@@ -56,7 +57,8 @@ impl RepairService {
             return Some(format!("{cause} {others}: see its log"));
         }
         if self.cluster.is_default_linear() {
-            return self.executor.groups.unready_reason();
+            let why = self.executor.groups.unready_reason()?;
+            return Some(self.engine.loading_with_groups().map_or(why, LoadingStats::phrase));
         }
         let damaged = self.engine.vnodes_damaged();
         if damaged > 0 {

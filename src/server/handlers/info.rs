@@ -19,8 +19,8 @@ use kvorum_metrics::commands::CommandStats;
 use kvorum_metrics::counters::MetricSection;
 use kvorum_node::common::clock;
 use kvorum_node::common::publish_batch::ChannelKind;
-use kvorum_node::engine::LoadingStats;
 use kvorum_node::engine::jobs::JobStats;
+use kvorum_node::engine::loading::LoadingStats;
 use kvorum_node::region_status::RegionStatus;
 use kvorum_node::request::txn::script::REDIS_VERSION;
 use kvorum_peer::protection::Protection;
@@ -181,9 +181,6 @@ const ZERO_FIELDS: [(&str, &[&str]); 4] = [
     ),
 ];
 
-/// The loading ETA counts one part in this many of the log as already read.
-const HEAD_START_PART: u64 = 16;
-
 /// Arguments that select every section.
 const ALL: [&[u8]; 2] = [b"all", b"everything"];
 
@@ -249,23 +246,13 @@ impl InfoWriter {
 
     /// Writes the progress of log replay in Redis's fields.
     fn progress(&mut self, loading: &LoadingStats) {
-        let LoadingStats { done, total, started, elapsed } = *loading;
-        // Extrapolate linearly; 1 while nothing is known. The first bytes are slow and would
-        // inflate the estimate, and a client that waits too briefly can ask again, so a part counts
-        // as done from the start.
-        let eta_s = match done {
-            0 => 1.0,
-            done => {
-                let left = total.saturating_sub(done) as f64;
-                elapsed.as_secs_f64() * left / (done + total / HEAD_START_PART) as f64
-            }
-        };
+        let LoadingStats { done, total, started, .. } = *loading;
         self.field("loading_start_time", started.0 / 1_000);
         self.field("loading_total_bytes", total);
         self.field("loading_loaded_bytes", done);
         let share = done as f64 * 100.0 / total.max(1) as f64;
         self.field("loading_loaded_perc", format_args!("{share:.2}"));
-        self.field("loading_eta_seconds", eta_s as u64);
+        self.field("loading_eta_seconds", loading.seconds_left() as u64);
     }
 
     fn counters(&mut self, server: &Server, section: MetricSection) {
@@ -521,6 +508,9 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
     text.field("aof_delayed_fsync", log.syncs_delayed);
     let fsync = node.cluster.topology().contract().linear_fsync().unwrap_or(log.fsync);
     text.field("page_file_size", log.page_file_bytes);
+    text.field("checkpoint_size", log.checkpoint_bytes);
+    text.field("checkpoints_written", log.checkpoints_written);
+    text.field("checkpoints_restored", log.checkpoints_restored);
     text.field("log_fsync", fsync.name());
     text.field("log_lanes", log.lanes);
     text.field("log_segments", log.segments);
@@ -536,7 +526,7 @@ fn write_persistence(server: &Server, text: &mut InfoWriter) {
     }
     write_disk(server, text);
     text.counters(server, MetricSection::Persistence);
-    if let Some(loading) = &log.loading {
+    if let Some(loading) = &node.engine.loading_with_groups() {
         text.progress(loading);
     }
 }

@@ -296,8 +296,10 @@ impl Testbed {
             let count = disk.damage_pages(flips, |bytes| vec![rng.usize(..bytes.len())]);
             return format!("{count} page files");
         }
-        let is_of_log =
-            |path: &PathBuf| path.extension().is_some_and(|it| it == "seg" || it == "hint");
+        let is_of_log = |path: &PathBuf| {
+            path.ends_with("checkpoint")
+                || path.extension().is_some_and(|it| it == "seg" || it == "hint")
+        };
         let logs = self.files(id).into_iter().filter(is_of_log);
         let logs = logs.filter_map(|path| Some((disk.bytes(&path)?.len() as u64, path)));
         let Some((len, path)) = rng.choice(Vec::from_iter(logs.filter(|it| it.0 > 0))) else {

@@ -5,6 +5,7 @@
 
 mod blocking_pops;
 mod chains;
+mod checkpoints;
 mod clocks;
 mod damage;
 mod damaged_pages;
@@ -26,6 +27,7 @@ mod memory_limits;
 mod multi_key;
 mod names;
 mod omissions;
+mod open_strings;
 mod parallel_merges;
 mod planned_failover;
 mod quorums;

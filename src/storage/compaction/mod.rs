@@ -33,6 +33,7 @@
 //! The thread deliberately runs at normal priority: if it were descheduled while holding a vnode's
 //! lock, all clients of that vnode would wait (priority inversion).
 
+mod checkpointer;
 pub(super) mod fsync_recovery;
 mod generations;
 pub(super) mod key_files;
@@ -69,6 +70,7 @@ use super::log::segment::{lane_dir, segment_name, temp_name};
 use super::log::{Log, SegmentInfo};
 use super::store::Store;
 
+use checkpointer::Checkpointer;
 use key_files::KeyFileWriter;
 use lane::LaneCompaction;
 use overflow_pass::OverflowShrinker;
@@ -328,6 +330,7 @@ pub struct Compactor {
     lanes: Vec<LaneCompaction>,
     job: Option<CompactionJob>,
     key_files: KeyFileWriter,
+    checkpointer: Checkpointer,
     /// When the parity was last up to date.
     parity_ended: Instant,
     /// Whether the last job has run at the highest rate.
@@ -353,6 +356,7 @@ impl Compactor {
         let key_files = KeyFileWriter::new(log.clone());
         let least = lane_size_min(log.lanes());
         Compactor {
+            checkpointer: Checkpointer::new(log.clone(), store.clone()),
             log,
             store,
             shared,
@@ -377,6 +381,7 @@ impl Compactor {
     /// Does a bounded amount of work.
     pub fn step(&mut self) -> CompactionStep {
         self.take_request();
+        self.checkpointer.step(&|| self.shared.is_stopped());
         let lacks_space = self.log.lacks_space();
         self.store.pages.iter().for_each(|pages| pages.set_lacks_space(lacks_space));
         // A rewrite learns from an empty overflow that keys may have passed its cursor.
@@ -563,12 +568,14 @@ impl Compactor {
     }
 
     /// In a group's log each removal waits for a commit. One segment per round trip may be less than
-    /// is written, so a scan covers as many as the lane is behind.
+    /// is written, so a scan covers as many as the lane is behind. Likewise, it is worth the
+    /// checkpoint that it ends with.
     fn begin_scan(&self, lane: usize, oldest: SegmentInfo) -> SegmentScan {
         let mut walk = SegmentScan::new(&self.log, &self.store, lane, oldest);
         let bytes = self.bytes(lane);
-        let mut left = bytes.excess().min(bytes.all / 4);
-        if self.log.has_entries() && self.has_space(lane, left) {
+        let behind = if self.log.has_entries() { bytes.excess() } else { 0 };
+        let mut left = behind.max(self.checkpointer.scan_size()).min(bytes.all / 4);
+        if left > 0 && self.has_space(lane, left) {
             let fits = |next: &SegmentInfo| {
                 left.checked_sub(next.len).inspect(|rest| left = *rest).is_some()
             };
@@ -759,6 +766,8 @@ impl Compactor {
             return Ok(false);
         }
         let copies_end = self.log.end_position();
+        let is_stopped = || self.shared.is_stopped();
+        self.checkpointer.prepare_removal(walk.lane, walk.segment.number, &is_stopped);
         for &(segment, moved) in walk.earlier.iter().chain([&(walk.segment, walk.moved)]) {
             self.remove(walk.lane, segment, copies_end)?;
             let (last, stored) = self.last_sealed_and_live_bytes(walk.lane, segment.number);
@@ -770,7 +779,7 @@ impl Compactor {
 
     /// Durably removes a segment and its key file. In a group's log, the frames that supersede it
     /// precede `copies_end`.
-    fn remove(&self, lane: usize, segment: SegmentInfo, copies_end: u64) -> io::Result<()> {
+    fn remove(&mut self, lane: usize, segment: SegmentInfo, copies_end: u64) -> io::Result<()> {
         if !self.log.wait_until_removable(segment.number, copies_end, || self.shared.is_stopped()) {
             return Err(io::ErrorKind::Interrupted.into());
         }
@@ -791,6 +800,8 @@ impl Compactor {
             Err(error) if error.kind() == io::ErrorKind::NotFound => disk.sync_dir(&dir),
             removed => removed,
         }?;
+        drop(holds);
+        self.checkpointer.on_removed(lane, number);
         let mut status = self.shared.status.lock();
         status.stuck.retain(|stuck| (stuck.lane, stuck.number) != (lane, number));
         self.store.record_removal(len);
@@ -859,7 +870,7 @@ impl Drop for PanicReporter {
     }
 }
 
-/// Main loop of the compaction thread: compacts and writes key files until stopped.
+/// Main loop of the compaction thread: compacts, and writes checkpoints and key files, until stopped.
 pub fn compaction_loop(mut compactor: Compactor) {
     let shared = compactor.shared.clone();
     let _witness = PanicReporter(shared.clone());
@@ -890,5 +901,6 @@ pub fn compaction_loop(mut compactor: Compactor) {
             }
         }
     }
+    compactor.checkpointer.stop();
     (0..LAST_PARITY_STEPS).all(|_| compactor.step_parity() > 0);
 }

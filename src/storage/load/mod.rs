@@ -4,6 +4,7 @@
 //!  for each lane   scan the newest segments ─▶ truncate a torn tail (see `tail`)
 //!                  missing segments and unreadable headers among the others ─▶ corruption
 //!                  less at either end than the lane's bounds record ─▶ corruption
+//!  a checkpoint    if there is a valid one, it stands for all frames before its positions
 //!  then threads    each scans a lane's segments, oldest first, applies the frames of its
 //!                  share of the lane's vnodes, and skips the others by their headers
 //! ```
@@ -17,9 +18,10 @@
 //! keys are then restored without values, which reads far less. A key file is used entirely or not
 //! at all.
 //!
-//! Recovery changes nothing on disk except torn tails and the blocks that it rebuilds from their
+//! Recovery changes nothing in the log except torn tails and the blocks that it rebuilds from their
 //! parity, so an interrupted one simply starts over.
 
+mod checkpoint;
 pub mod deferred;
 mod entries;
 pub mod inspect;
@@ -28,6 +30,8 @@ mod missing_ends;
 mod rebuild;
 mod repairs;
 pub(super) mod replay;
+#[cfg(any(test, feature = "simulation"))]
+mod replay_comparison;
 pub(super) mod torn_tail;
 
 use std::collections::BTreeSet;
@@ -51,6 +55,7 @@ use kvorum_runtime::time::Instant;
 use kvorum_runtime::{error, info, warn};
 
 use super::log::bounds::SegmentBounds;
+use super::log::position::LogPosition;
 use super::log::scan::{
     AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix, was_closed,
 };
@@ -61,6 +66,7 @@ use super::log::{Log, LogLayout, SegmentInfo};
 use super::node_state::LastShutdown;
 use super::store::Store;
 
+use checkpoint::VerifiedCheckpoint;
 use deferred::DeferredFrames;
 use missing_ends::missing_ends;
 use rebuild::{VnodeShare, expected_keys, rebuild};
@@ -72,6 +78,9 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval between updates of [`RecoveryProgress::keys`].
 const KEY_COUNT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The estimate of the time left counts one part in this many as already read.
+const HEAD_START_DIVISOR: u64 = 16;
 
 /// Bytes of log that justify one more thread.
 const BYTES_PER_THREAD_MIN: u64 = 1 << 20;
@@ -87,7 +96,7 @@ pub const UNREADABLE_BASE: WireError = WireError::Malformed("position of a cold 
 pub struct RecoveryProgress {
     /// When the replay started, after the tails of the lanes were checked.
     pub started_at: OnceLock<Instant>,
-    /// Size of the log.
+    /// Bytes to read: the log, or the checkpoint and the log since.
     pub bytes_total: AtomicU64,
     /// Bytes replayed so far.
     pub bytes_done: AtomicU64,
@@ -210,7 +219,7 @@ impl fmt::Display for TornTail {
 pub struct RecoveryReport {
     /// Number of frames applied.
     pub frames: u64,
-    /// Size of the log.
+    /// Bytes of the log that were replayed: all, or those since the checkpoint.
     pub bytes: u64,
     /// Torn tails.
     pub torn_tails: Vec<TornTail>,
@@ -240,7 +249,6 @@ impl RecoveryReport {
 
     fn add(&mut self, other: RecoveryReport) {
         self.frames += other.frames;
-        self.bytes += other.bytes;
         self.torn_tails.extend(other.torn_tails);
         self.damaged.extend(other.damaged);
         let room = LISTED_MAX - self.corruptions.len();
@@ -309,7 +317,14 @@ pub(super) fn recover_with_threads(
         plans.push(plan);
     }
     store.record_missing_frames(report.damaged.iter().copied());
-    progress.bytes_total.store(report.bytes, Ordering::Relaxed);
+    let checkpoint = VerifiedCheckpoint::open(log, store, report.corruptions.is_empty());
+    let starts = checkpoint.as_ref().map(VerifiedCheckpoint::replay_starts).unwrap_or_default();
+    report.bytes = (plans.iter().enumerate())
+        .map(|(lane, plan)| bytes_from(plan, starts.of_lane(log, lane)))
+        .sum();
+    store.checkpoint.replayed_bytes.store(report.bytes, Ordering::Relaxed);
+    let bytes_total = report.bytes + checkpoint.as_ref().map_or(0, |it| it.size);
+    progress.bytes_total.store(bytes_total, Ordering::Relaxed);
     let count = threads.div_ceil(layout.lanes.into()) as u16;
     let shares: Vec<VnodeShare> = (0..count)
         .flat_map(|index| lanes.iter().map(move |lane| (index, *lane)))
@@ -317,25 +332,30 @@ pub(super) fn recover_with_threads(
         .collect();
     let replay = |share: &VnodeShare| {
         let lane = LaneReader { log, home: share.home };
-        rebuild(lane, *share, &plans[usize::from(share.home.lane)], (store, &repairs), progress)
+        let plan = &plans[usize::from(share.home.lane)];
+        rebuild(lane, *share, (plan, &starts), (store, &repairs), progress)
     };
     let of_lane = |lane: &u16| {
         let plan = &plans[usize::from(*lane)];
         expected_keys(LaneReader { log, home: LaneIdentity { layout, lane: *lane } }, plan)
     };
-    let keys: u64 = parallel_map(threads, &lanes, of_lane)?.iter().sum();
-    store.expect_keys(keys);
+    if checkpoint.is_none() {
+        store.expect_keys(parallel_map(threads, &lanes, of_lane)?.iter().sum());
+    }
     let _ = progress.started_at.set(Instant::now());
     let parts = std::thread::scope(|scope| {
         let (done, done_receiver) = channel();
-        if report.bytes >= BYTES_PER_THREAD_MIN {
+        if bytes_total >= BYTES_PER_THREAD_MIN {
             scope.spawn(move || report_progress(store, layout, progress, &done_receiver));
         }
-        let parts = parallel_map(threads, &shares, replay);
+        let restored = checkpoint.map_or(Ok(()), |it| it.restore(log, store, progress));
+        let parts = restored.and_then(|()| parallel_map(threads, &shares, replay));
         drop::<Sender<()>>(done);
         parts
     })?;
     parts.into_iter().for_each(|part| report.add(part));
+    #[cfg(any(test, feature = "simulation"))]
+    replay_comparison::check_start(log, store, &report, (&plans, &repairs));
     report.repaired = repairs.paths();
     if report.deferred.is_empty() {
         store.drop_incomplete_states();
@@ -349,6 +369,12 @@ pub(super) fn recover_with_threads(
         .shared_sort_by_key(|damage| (damage.lane, damage.segment, damage.range.start));
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
+}
+
+/// The bytes of a lane's segments from `start` on.
+fn bytes_from(plan: &[ReplaySegment], start: LogPosition) -> u64 {
+    let later = plan.iter().filter(|segment| segment.outline.number >= start.segment);
+    later.map(|segment| segment.outline.len).sum::<u64>() - u64::from(start.offset)
 }
 
 /// Applies `work` to every item on up to `threads` threads. Results are in the order of the items.
@@ -445,7 +471,7 @@ impl<'a> LaneReader<'a> {
         self.truncate_torn_tail(last_shutdown, durable, &mut plan, &mut report)?;
         let mut before: Option<SegmentOutline> = None;
         for ReplaySegment { outline, head } in &plan {
-            let SegmentOutline { number, len, .. } = *outline;
+            let number = outline.number;
             if let Some(before) = before {
                 if let Some(was) = before.lost_len(outline) {
                     self.report_lane_corruption(
@@ -474,7 +500,6 @@ impl<'a> LaneReader<'a> {
                     Corruption::Header,
                 ),
             }
-            report.bytes += len;
             before = Some(*outline);
         }
         if let Some(SegmentOutline { number, len, .. }) = before.filter(|_| last_shutdown.clean)
@@ -639,16 +664,22 @@ fn count_keys(store: &Store, layout: LogLayout, progress: &RecoveryProgress) {
     progress.keys.store(held.sum(), Ordering::Relaxed);
 }
 
+/// How long a recovery will still take that has read `done` of `total` bytes; 1 while nothing is known.
+pub fn seconds_left(done: u64, total: u64, elapsed: Duration) -> f64 {
+    // The first bytes are slow and would inflate the estimate, and a client that waits too briefly can
+    // ask again. So a part counts as done from the start.
+    let (left, ahead) = (total.saturating_sub(done), done + total / HEAD_START_DIVISOR);
+    if done == 0 { 1.0 } else { elapsed.as_secs_f64() * left as f64 / ahead as f64 }
+}
+
 /// Formats the progress of a recovery that has run for `elapsed`.
 fn progress_line(progress: &RecoveryProgress, elapsed: Duration) -> String {
     let total = progress.bytes_total.load(Ordering::Relaxed);
     let done = progress.bytes_done.load(Ordering::Relaxed).min(total);
     let share = if total == 0 { 1.0 } else { done as f64 / total as f64 };
-    let left = if share > 0.0 {
-        let seconds = elapsed.as_secs_f64() * (1.0 - share) / share;
-        format!(", about {} s to go", seconds.ceil())
-    } else {
-        String::new()
+    let left = match done {
+        0 => String::new(),
+        _ => format!(", about {} s to go", seconds_left(done, total, elapsed).ceil()),
     };
     let keys = format_thousands(progress.keys.load(Ordering::Relaxed));
     let percent = (share * 100.0).floor();

@@ -22,6 +22,7 @@ use kvorum_base::time::UnixMs;
 use kvorum_value::paging::PageStore;
 use kvorum_value::record::decode_key;
 
+use super::checkpoint::ReplayStarts;
 use super::deferred::{FramePayload, check_memory};
 use super::key_file::{KeyFile, RowContent, key_file_name};
 use super::repairs::ParityRepairs;
@@ -69,20 +70,24 @@ impl VnodeShare {
 pub(super) fn rebuild(
     lane: LaneReader<'_>,
     share: VnodeShare,
-    plan: &[ReplaySegment],
+    (plan, starts): (&[ReplaySegment], &ReplayStarts),
     (store, repairs): (&Store, &ParityRepairs),
     progress: &RecoveryProgress,
 ) -> io::Result<RecoveryReport> {
     let counter = ProgressCounter { progress, threads: share.count.into(), remainder: 0 };
     let (batch, report) = (ReplayBatch::default(), RecoveryReport::default());
     let mut rebuild =
-        ReplayWorker { share, store, counter, batch, report, excess_count: 0, pages: None };
+        ReplayWorker { share, starts, store, counter, batch, report, excess_count: 0, pages: None };
+    let start = starts.of_lane(lane.log, lane.index());
+    let plan = &plan[plan.partition_point(|segment| segment.outline.number < start.segment)..];
     let from_key_files =
         key_file_segment_count(plan, store.sweep.budget() / usize::from(lane.home.layout.lanes));
     for (index, segment) in plan.iter().enumerate() {
+        let outline = segment.outline;
+        let offset = if outline.number == start.segment { start.offset.into() } else { 0 };
         match (index < from_key_files).then(|| key_file_of(lane, segment)).flatten() {
-            Some(key_file) => rebuild.replay_key_file(segment.outline, &key_file)?,
-            None => rebuild.replay_segment(segment.outline, lane, repairs)?,
+            Some(key_file) => rebuild.replay_key_file((outline, offset), &key_file)?,
+            None => rebuild.replay_segment((outline, offset), lane, repairs)?,
         }
     }
     Ok(rebuild.report)
@@ -174,6 +179,7 @@ impl ReplayBatch {
 /// Replays one share of one lane.
 struct ReplayWorker<'a> {
     share: VnodeShare,
+    starts: &'a ReplayStarts,
     store: &'a Store,
     counter: ProgressCounter<'a>,
     batch: ReplayBatch,
@@ -185,9 +191,14 @@ struct ReplayWorker<'a> {
 }
 
 impl ReplayWorker<'_> {
-    fn replay_key_file(&mut self, segment: SegmentOutline, key_file: &KeyFile) -> io::Result<()> {
-        let share = self.share;
-        for row in key_file.rows().filter(|row| share.contains(row.vnode)) {
+    fn replay_key_file(
+        &mut self,
+        (segment, start): (SegmentOutline, u64),
+        key_file: &KeyFile,
+    ) -> io::Result<()> {
+        let (share, starts) = (self.share, self.starts);
+        let rows = key_file.rows().filter(|row| share.contains(row.vnode));
+        for row in rows.filter(|row| starts.includes(row.vnode, row.position)) {
             self.report.frames += 1;
             if let Some(pages) = &self.pages {
                 let (kind, payload) = match row.content {
@@ -209,7 +220,7 @@ impl ReplayWorker<'_> {
                 self.spill()?;
             }
         }
-        self.counter.add(segment.len);
+        self.counter.add(segment.len - start);
         Ok(())
     }
 
@@ -226,12 +237,12 @@ impl ReplayWorker<'_> {
 
     fn replay_segment(
         &mut self,
-        segment: SegmentOutline,
+        (segment, start): (SegmentOutline, u64),
         lane: LaneReader<'_>,
         repairs: &ParityRepairs,
     ) -> io::Result<()> {
-        let (share, mut scan) = (self.share, lane.scan(segment));
-        let (mut before, mut is_repaired) = (0, false);
+        let (share, mut scan) = (self.share, lane.scan(segment).starting_at(start));
+        let (mut before, mut is_repaired) = (start, false);
         loop {
             match scan
                 .next(|header| header.kind != FrameKind::Mark && share.contains(header.vnode))?
@@ -239,7 +250,9 @@ impl ReplayWorker<'_> {
                 ScanItem::End => break,
                 ScanItem::Frame { offset, header, payload } => {
                     let position = LogPosition { segment: segment.number, offset };
-                    self.add_frame(position, &header, payload)?;
+                    if self.starts.includes(header.vnode, position) {
+                        self.add_frame(position, &header, payload)?;
+                    }
                 }
                 ScanItem::Corrupt { range, .. }
                     if !is_repaired

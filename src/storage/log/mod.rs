@@ -702,6 +702,11 @@ impl Log {
         self.core.lanes[lane].drain(&self.core.context, pending_max)
     }
 
+    /// The position of a lane's next frame.
+    pub(crate) fn lane_end(&self, lane: usize) -> LogPosition {
+        position::unpack_position(self.core.lanes[lane].appended())
+    }
+
     /// Bytes appended to a lane since [`Log::start`].
     pub fn appended(&self, lane: usize) -> u64 {
         self.core.lanes[lane].bytes_appended()

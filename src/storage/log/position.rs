@@ -1,5 +1,7 @@
 //! The position of a frame in the WAL.
 
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+
 /// A frame's position in its vnode's lane. Later frames of a lane have greater positions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LogPosition {
@@ -7,6 +9,16 @@ pub struct LogPosition {
     pub segment: u32,
     /// Bytes from the segment's start to the frame's header.
     pub offset: u32,
+}
+
+impl LogPosition {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        out.put_u64(pack_position(self.segment, self.offset));
+    }
+
+    pub(crate) fn decode(from: &mut Cursor<'_>) -> Result<LogPosition, WireError> {
+        from.u64().map(unpack_position)
+    }
 }
 
 /// Packs a segment number and an offset into one number.

@@ -320,6 +320,19 @@ impl BlockStats {
     }
 }
 
+/// [`BlockStats::stored`] alone.
+pub(super) fn stored_size(block: &Block) -> usize {
+    let key_len = block.key().len();
+    HEADER_SIZE
+        + match block.encoding() {
+            Encoding::Plain(plain) => plain_size(key_len, &plain, plain.value.bytes.len()),
+            Encoding::ColdPlain(cold) => plain_size(key_len, &cold.plain, cold.len),
+            Encoding::Entry(bytes) => encoded_size(key_len, bytes.len()),
+            Encoding::ColdEntry(entry) => encoded_size(key_len, entry.len),
+            Encoding::Large(entry) => encoded_size(key_len, entry.sizes().0),
+        }
+}
+
 /// The earlier of two optional expiry times.
 pub(super) fn earliest(one: Option<UnixMs>, other: Option<UnixMs>) -> Option<UnixMs> {
     one.into_iter().chain(other).min()

@@ -876,6 +876,11 @@ impl Block {
         visited
     }
 
+    /// The size of its [image](BlockImage).
+    pub(super) fn image_size(&self) -> usize {
+        1 + self.size()
+    }
+
     /// Appends the [image](BlockImage) of a block that is not large.
     pub(super) fn write_image(&self, out: &mut Vec<u8>) {
         out.push(self.slot() & (COLD | LOCATED));

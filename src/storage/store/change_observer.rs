@@ -4,18 +4,19 @@
 //!  find_mut ─┐                        ┌─► backups copy the old state
 //!  insert  ──┤                        ├─► a transaction's undo log keeps the old block
 //!  unlink  ──┼─► the vnode's observer ┼─► WATCH learns that a missing key has got a value
-//!  clear   ──┤                        └─► listeners, such as blocked clients, get the names
-//!  expiry  ──┘
+//!  clear   ──┤                        ├─► listeners, such as blocked clients, get the names
+//!  expiry  ──┘                        └─► a checkpoint saves those keys again
 //! ```
 //!
 //! Spilling, loading, compaction and defragmentation move a value without changing it. They use
-//! `find_to_move`, which reports nothing.
+//! `find_to_move`, which reports nothing. Only a checkpoint learns of moves to and from the overflow.
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::unlikely;
 
 use super::block::Block;
 use super::change_listener::Listeners;
+use super::checkpoint::capture::ChangedKeys;
 use super::overflow::recall::recall;
 use super::point_in_time::VnodeScans;
 use super::table::TableMut;
@@ -30,6 +31,7 @@ pub(super) struct Subscribers {
     pub(super) undo: Option<UndoLog>,
     pub(super) absences: AbsenceTickets,
     pub(super) listeners: Listeners,
+    pub(super) checkpoint: Option<ChangedKeys>,
 }
 
 impl Subscribers {
@@ -38,6 +40,7 @@ impl Subscribers {
         self.scans.before_change(hash, block);
         self.undo.iter_mut().for_each(|undo| undo.record_stored(hash, block));
         self.listeners.record(block.key());
+        self.on_moved(hash);
     }
 
     #[cold]
@@ -45,6 +48,12 @@ impl Subscribers {
         self.scans.on_inserted(hash, key);
         self.undo.iter_mut().for_each(|undo| undo.record_missing(hash, key));
         self.listeners.record(key);
+        self.on_moved(hash);
+    }
+
+    #[cold]
+    fn on_moved(&mut self, hash: u64) {
+        self.checkpoint.iter_mut().for_each(|changed| changed.record(hash));
     }
 
     /// A change has left the key with a new value.
@@ -60,6 +69,7 @@ impl Subscribers {
             && self.undo.is_none()
             && self.absences.is_empty()
             && self.listeners.is_empty()
+            && self.checkpoint.is_none()
     }
 
     #[cold]
@@ -67,6 +77,7 @@ impl Subscribers {
         self.scans.on_removed(hash, block);
         self.undo.iter_mut().for_each(|undo| undo.record_stored(hash, block));
         self.listeners.record(block.key());
+        self.on_moved(hash);
     }
 }
 
@@ -92,6 +103,11 @@ impl ChangeObserver {
     #[inline(always)]
     pub(super) fn get(&self) -> Option<&Subscribers> {
         self.0.as_deref()
+    }
+
+    /// A key has moved between the table and the overflow.
+    pub(super) fn on_moved(&mut self, hash: u64) {
+        self.active().into_iter().for_each(|subscribers| subscribers.on_moved(hash));
     }
 
     /// Call before a writer releases the lock of `vnode`.

@@ -20,8 +20,8 @@ use smallvec::SmallVec;
 
 use kvorum_base::branch_hint::cold_path;
 use kvorum_base::id::{Actor, VnodeId};
-use kvorum_base::time::{Dot, UnixMs};
-use kvorum_base::wire::Cursor;
+use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_causality::context::CausalContext;
 use kvorum_ring::database::{Database, flush_marker_key, flush_marker_scope};
 use kvorum_runtime::error;
@@ -258,6 +258,39 @@ impl VnodeWrite<'_> {
     fn record_flush(&mut self, scope: FlushScope, seen: &CausalContext) {
         self.store.flush_count.fetch_add(1, Ordering::Release);
         self.vnode.flush_markers.record(scope, seen);
+    }
+
+    /// Appends the markers and the summary, for a checkpoint.
+    pub(super) fn encode_flush_state(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.vnode.flush_markers.0.len() as u64);
+        for (scope, seen) in &self.vnode.flush_markers.0 {
+            out.put(&[scope.is_some().into(), scope.unwrap_or_default().0]);
+            seen.encode(out);
+        }
+        let FlushSummary { last, is_incomplete, in_other_databases, .. } =
+            &self.vnode.flush_summary;
+        out.put_u8((*is_incomplete).into());
+        out.put_varint(*in_other_databases as u64);
+        out.put_varint(last.len() as u64);
+        for dot in last {
+            out.put_u64(dot.hlc.0);
+            out.put_u32(dot.actor.0);
+        }
+    }
+
+    /// Restores them. The internal keys, which never leave the table, must be there already.
+    pub(super) fn restore_flush_state(&mut self, from: &mut Cursor<'_>) -> Result<(), WireError> {
+        for _ in 0..from.varint()? {
+            let scope = (from.u8()? != 0).then_some(Database(from.u8()?));
+            self.record_flush(scope, &CausalContext::decode(from)?);
+        }
+        let summary = &mut self.vnode.flush_summary;
+        summary.is_incomplete = from.u8()? != 0;
+        summary.in_other_databases = from.varint()? as usize;
+        for _ in 0..from.varint()? {
+            summary.record_dot(Dot::new(Hlc(from.u64()?), Actor(from.u32()?)));
+        }
+        Ok(())
     }
 
     /// Scans all keys for the writes to flush.

@@ -38,7 +38,7 @@ use kvorum_base::hash::PrehashedMap;
 use kvorum_base::id::{Actor, VnodeId};
 use kvorum_base::threshold::Threshold;
 use kvorum_base::time::{Hlc, UnixMs};
-use kvorum_base::wire::WireError;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_causality::watermark::Watermark;
 use kvorum_ring::database::{Database, flush_marker_scope};
 use kvorum_value::entry::Entry;
@@ -240,6 +240,35 @@ impl VnodeGc {
         let listed = firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS.get()));
         let listed = listed.chain(self.held.waits_since());
         listed.chain(self.uncovered.values().map(|keys| keys.oldest.ms())).min()
+    }
+
+    /// Appends what a replay would arrive at: the logged watermark, and the listed tombstones.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_bytes(&self.logged.encode());
+        self.position.encode(out);
+        let uncovered = self.uncovered.values().map(|UncoveredKeys { oldest, hashes }| {
+            (oldest.ms().0 / SLICE_MS.get(), Vec::from_iter(hashes.keys().copied()))
+        });
+        let uncovered = Vec::from_iter(uncovered);
+        out.put_varint((self.tombstones.len() + self.purging.len() + uncovered.len()) as u64);
+        let uncovered = uncovered.iter().map(|(slice, hashes)| (slice, hashes));
+        for (&slice, hashes) in self.tombstones.iter().chain(&self.purging).chain(uncovered) {
+            out.put_u64(slice * SLICE_MS.get());
+            out.put_varint(hashes.len() as u64);
+            hashes.iter().for_each(|&hash| out.put_u64(hash));
+        }
+    }
+
+    pub(super) fn decode(from: &mut Cursor<'_>) -> Result<VnodeGc, WireError> {
+        let (logged, position) = (Watermark::decode(from.bytes()?)?, LogPosition::decode(from)?);
+        let mut gc = VnodeGc { watermark: logged.clone(), logged, position, ..VnodeGc::default() };
+        for _ in 0..from.varint()? {
+            let since = Hlc::at(UnixMs(from.u64()?));
+            for _ in 0..from.varint()? {
+                gc.record_tombstone(from.u64()?, since);
+            }
+        }
+        Ok(gc)
     }
 
     /// The state after all keys have been removed.

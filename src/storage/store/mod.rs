@@ -32,6 +32,7 @@
 //! cold_read           loading them again
 //! page_file           where the chunks of large collections go instead
 //! overflow            where keys go when they do not fit either
+//! checkpoint          what a start needs in order to find those keys there again
 //! compressed_pages    where the chunks of long streams go without a memory budget
 //! ```
 //!
@@ -49,6 +50,7 @@ pub(super) mod accounting;
 pub(super) mod block;
 pub mod change_listener;
 mod change_observer;
+pub mod checkpoint;
 pub mod cold_read;
 mod compressed_pages;
 mod concurrent_rewrite;
@@ -193,6 +195,8 @@ pub struct Store {
     /// The known damage of that log.
     pub damage: Arc<damage::DamageLog>,
     pub(super) pages: Option<Arc<PageFile>>,
+    /// The state of its checkpoint.
+    pub checkpoint: checkpoint::CheckpointState,
     compressed_pages: Arc<CompressedPages>,
     open_documents: OpenDocuments,
     parts: PartStates,
@@ -292,6 +296,7 @@ impl Store {
                     damage.clone(),
                 ))
             }),
+            checkpoint: checkpoint::CheckpointState::default(),
             compressed_pages: Arc::default(),
             parts: PartStates::default(),
             actor: AtomicU32::new(0),

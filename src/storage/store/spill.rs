@@ -115,7 +115,7 @@ const BUDGET_UNREACHABLE: usize = usize::MAX / 2;
 pub(crate) struct SpillState {
     budget: AtomicUsize,
     /// The budget of all stores that share it.
-    pub(super) total_budget: AtomicUsize,
+    total_budget: AtomicUsize,
     /// Whether a budget was ever set.
     had_budget: AtomicBool,
     /// Bytes of the budget kept free because the process uses more memory than is accounted for.
@@ -181,6 +181,11 @@ impl SpillState {
     /// Whether there is a budget that can be reached.
     pub(super) fn can_spill(&self) -> bool {
         ![0, BUDGET_UNREACHABLE].contains(&self.budget())
+    }
+
+    /// The budget of all stores that share it, in bytes; 0 if unlimited.
+    pub(super) fn total_budget(&self) -> usize {
+        self.total_budget.load(Ordering::Relaxed)
     }
 
     /// The budget in bytes; 0 if unlimited.
@@ -376,7 +381,7 @@ impl Store {
         // Eviction can free the memory of the other keys.
         let keys = if self.eviction.is_active() { 0 } else { key_memory_min(self) };
         // The other stores that share the budget can spill too.
-        let budget = self.sweep.budget().max(self.sweep.total_budget.load(Ordering::Relaxed));
+        let budget = self.sweep.budget().max(self.sweep.total_budget());
         keys + size <= budget.max(self.spill_lower_bound())
     }
 
@@ -689,7 +694,7 @@ pub(super) fn append_state(block: &mut Block, journal: VnodeLog<'_>) -> LogPosit
 }
 
 /// The stub of a hot block whose State frame is at `position`.
-fn build_stub(seed: HashSeed, block: &Block, position: LogPosition) -> Block {
+pub(super) fn build_stub(seed: HashSeed, block: &Block, position: LogPosition) -> Block {
     let (key, tag) = (block.key(), block.hash_of_tag());
     match block.encoding() {
         Encoding::Plain(plain) => {

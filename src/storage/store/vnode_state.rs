@@ -68,6 +68,8 @@ pub(crate) struct VnodeState {
     pub(super) key_count: usize,
     /// Those of them that are in the overflow.
     pub(super) overflow: OverflowSize,
+    /// Their part of `stored`.
+    pub(super) overflow_stored: usize,
     pub(super) due_keys: DueKeys,
     /// Memory footprint of the resident blocks, and of the overflow's index.
     pub(super) blocks: Footprint,

@@ -816,8 +816,10 @@ impl VnodeWrite<'_> {
     /// backup has yet to read them.
     pub(crate) fn clear(&mut self, position: LogPosition) {
         let (store, seed) = (self.store, self.seed());
-        if let Some(Subscribers { scans, listeners, .. }) = self.vnode.observer.active() {
+        if let Some(Subscribers { scans, listeners, checkpoint, .. }) = self.vnode.observer.active()
+        {
             listeners.record_clear();
+            checkpoint.iter_mut().for_each(|changed| changed.record_clear());
             if !scans.is_empty() {
                 self.table
                     .visit_blocks(|_| true, |it| scans.on_removed(seed.hash_key(it.key()), it));

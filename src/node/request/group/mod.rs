@@ -31,6 +31,7 @@ use kvorum_linear::replica::GroupRoute;
 use kvorum_linear::replica::election_outlook::ElectionOutlook;
 use kvorum_ring::topology::groups::{GroupId, GroupSpec};
 use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_storage::store::page_file::retention::PageFileOwners;
 
 use super::scheduler::Scheduler;
 use super::shard::HomeCache;
@@ -62,6 +63,8 @@ pub struct LinearGroup {
     pub(crate) served: Arc<Mutex<ServedSessions>>,
     /// Where this process has last set the group's log aside, although it was intact.
     pub(crate) superseded_log: Mutex<Option<PathBuf>>,
+    /// Its stores so far. One that was replaced may still be read.
+    pub(crate) page_owners: PageFileOwners,
     /// Where requests go, and the scheduler of the loaded store, if there is one.
     state: RwLock<(GroupRoute, Option<Arc<Scheduler>>)>,
 }
@@ -85,6 +88,7 @@ impl LinearGroup {
             session: RwLock::default(),
             served: Arc::default(),
             superseded_log: Mutex::default(),
+            page_owners: PageFileOwners::default(),
             state: RwLock::new((GroupRoute::Wait, None)),
             spec,
         }

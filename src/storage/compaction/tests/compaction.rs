@@ -314,12 +314,23 @@ impl StoreFixture {
         budget: u64,
         segment_size: u32,
     ) -> io::Result<StoreFixture> {
+        StoreFixture::open_prepared(disk, dir, (budget, segment_size), &|_| {})
+    }
+
+    /// Calls `prepare` before the store is loaded.
+    pub(crate) fn open_prepared(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        (budget, segment_size): (u64, u32),
+        prepare: &dyn Fn(&Store),
+    ) -> io::Result<StoreFixture> {
         let options = Options { segment_size, fsync: FsyncPolicy::No };
         let tick = Duration::from_millis(20);
         let log = Log::open_with_tick(disk, dir.to_owned(), LAYOUT, options, tick)?;
         let store = Arc::new(Store::with_log(LAYOUT.vnodes, SEED, log.clone()));
         store.set_only_replica(UNREPLICATED, true);
         store.set_budget(budget);
+        prepare(&store);
         let past = LastShutdown { clean: false, machine_restarted: true };
         let mut report = recover(&log, &store, past, &RecoveryProgress::default())?;
         log.start(report.hlc_max)?;

@@ -1,5 +1,6 @@
 //! Tests of `storage::compaction` that are too long to stand inline.
 
+pub(super) mod checkpoints;
 pub(crate) mod compaction;
 pub(super) mod generations;
 pub(super) mod key_files;

@@ -72,8 +72,9 @@ struct Inode {
     reserved: u64,
     /// The sectors that cannot be read until they are written again.
     lost_sectors: BTreeSet<u64>,
-    /// Such a file takes space although it has no name, until it is closed.
+    /// Such a file takes space even without a name, until its handles are closed.
     is_page_file: bool,
+    handles: usize,
     /// The sectors whose space was returned. They take it again without a check.
     holes: BTreeSet<u64>,
 }
@@ -238,7 +239,11 @@ impl SimDisk {
     /// else a lost sector. Returns how many those are.
     pub fn damage_pages(&self, flips: bool, mut choose: impl FnMut(&[u8]) -> Vec<usize>) -> usize {
         let (mut state, mut count) = (self.0.lock(), 0);
-        for inode in state.inodes.iter_mut().filter(|it| it.is_page_file && !it.live.is_empty()) {
+        for number in state.files() {
+            let inode = &mut state.inodes[number];
+            if !inode.is_page_file || inode.live.is_empty() {
+                continue;
+            }
             for offset in choose(&inode.live) {
                 match flips {
                     true => inode.flip(8 * offset as u64),
@@ -267,14 +272,16 @@ impl SimDisk {
     pub fn set_bytes(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.0.lock();
         let number = state.file(path).expect("a file with this name");
-        state.inodes[number] =
-            Inode { live: bytes.to_vec(), durable: bytes.to_vec(), ..Inode::default() };
+        let Inode { is_page_file, handles, .. } = state.inodes[number];
+        let (live, durable) = (bytes.to_vec(), bytes.to_vec());
+        state.inodes[number] = Inode { live, durable, is_page_file, handles, ..Inode::default() };
     }
 
     /// An independent copy of the disk. Open handles stay with the original.
     pub fn fork(&self) -> SimDisk {
         let mut state = self.0.lock().clone();
         state.epoch += 1;
+        state.inodes.iter_mut().for_each(|inode| inode.handles = 0);
         SimDisk(Arc::new(Mutex::new(state)))
     }
 
@@ -335,7 +342,8 @@ impl SimDisk {
         state.revert_to_durable();
     }
 
-    fn file_at(&self, state: &DiskState, number: usize) -> Arc<dyn DiskFile> {
+    fn file_at(&self, state: &mut DiskState, number: usize) -> Arc<dyn DiskFile> {
+        state.inodes[number].handles += 1;
         Arc::new(SimFile { disk: self.clone(), number, epoch: state.epoch })
     }
 
@@ -409,15 +417,20 @@ impl DiskState {
         Ok(())
     }
 
-    fn allocated(&self) -> u64 {
+    /// The inodes that take space.
+    fn files(&self) -> BTreeSet<usize> {
         let named = self.names.values().filter_map(|node| match node {
             DirEntry::File(number) => Some(*number),
             DirEntry::Dir => None,
         });
-        let named: BTreeSet<usize> = named.collect();
-        let pages = self.inodes.iter().filter(|it| it.is_page_file);
-        let pages = pages.map(|it| it.allocated() - (it.holes.len() * SECTOR) as u64);
-        named.into_iter().map(|number| self.inodes[number].allocated()).chain(pages).sum()
+        let open =
+            self.inodes.iter().enumerate().filter(|(_, it)| it.is_page_file && it.handles > 0);
+        named.chain(open.map(|(number, _)| number)).collect()
+    }
+
+    fn allocated(&self) -> u64 {
+        let files = self.files().into_iter().map(|number| &self.inodes[number]);
+        files.map(|it| it.allocated().saturating_sub((it.holes.len() * SECTOR) as u64)).sum()
     }
 
     fn free(&self) -> u64 {
@@ -474,7 +487,7 @@ impl DiskState {
 
     fn restart(&mut self) {
         self.epoch += 1;
-        self.inodes.iter_mut().for_each(|inode| inode.is_page_file = false);
+        self.inodes.iter_mut().for_each(|inode| inode.handles = 0);
         self.is_off = false;
         self.cut = None;
         self.space = None;
@@ -623,13 +636,13 @@ impl Disk for SimDisk {
         let is_page_file = path.ends_with(crate::store::page_file::NAME);
         state.inodes.push(Inode { is_page_file, ..Inode::default() });
         state.rename(vec![(path.to_owned(), Some(DirEntry::File(number)))]);
-        Ok(self.file_at(&state, number))
+        Ok(self.file_at(&mut state, number))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let state = self.lock_powered()?;
+        let mut state = self.lock_powered()?;
         let number = state.file(path)?;
-        Ok(self.file_at(&state, number))
+        Ok(self.file_at(&mut state, number))
     }
 
     fn open_or_create(&self, path: &Path, _: FileMode) -> io::Result<Arc<dyn DiskFile>> {
@@ -732,7 +745,7 @@ impl Drop for SimFile {
     fn drop(&mut self) {
         let mut state = self.disk.0.lock();
         if state.epoch == self.epoch {
-            state.inodes[self.number].is_page_file = false;
+            state.inodes[self.number].handles -= 1;
         }
     }
 }

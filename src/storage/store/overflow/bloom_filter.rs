@@ -1,6 +1,8 @@
 //! A Bloom filter of key hashes whose bits for one key share a word, so that a query touches one
 //! cache line (Putze, Sanders and Singler, 2007). With ten bits per key, 2 % are false positives.
 
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
+
 /// The filter of one run. One without bits may contain any hash.
 #[derive(Debug)]
 pub(super) struct BloomFilter {
@@ -26,6 +28,19 @@ impl BloomFilter {
 
     pub(super) fn size(&self) -> usize {
         size_of_val(&*self.words)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.probes);
+        out.put_varint(self.words.len() as u64);
+        self.words.iter().for_each(|&word| out.put_u64(word));
+    }
+
+    pub(super) fn decode(from: &mut Cursor<'_>) -> Result<BloomFilter, WireError> {
+        let (probes, len) = (from.u8()?, from.varint()?);
+        let mut words = (0..len).map(|_| from.u64()).collect::<Result<Vec<_>, _>>()?;
+        words.shrink_to_fit();
+        Ok(BloomFilter { words, probes })
     }
 
     /// The hashes of a run share their upper bits, so both results come from the lower ones.

@@ -16,6 +16,7 @@ use super::recall::{account, reinstate};
 use super::row::{BLOCK_SIZE_MAX, NEVER, OverflowRow, second_of};
 use super::{Overflow, TakenBlocks};
 use crate::store::Store;
+use crate::store::accounting::stored_size;
 use crate::store::block::{Block, tag_of};
 use crate::store::footprint::Footprint;
 use crate::store::vnode_read::first_expiry_of;
@@ -61,7 +62,7 @@ pub(in crate::store) fn is_disk_failing(store: &Store) -> bool {
 }
 
 fn can_overflow(store: &Store) -> bool {
-    store.pages.is_some() && store.sweep.total_budget.load(Relaxed) >= BUDGET_MIN
+    store.pages.is_some() && store.sweep.total_budget() >= BUDGET_MIN
 }
 
 pub(super) fn filter_bits(store: &Store) -> usize {
@@ -205,7 +206,10 @@ pub(super) fn move_out(
     let (moved, mut freed) = (&rows[left.len()..], Footprint::default());
     for row in moved {
         let block = keys.table.remove(row.hash, row.image().key());
-        freed = freed.plus(block.expect("it was found under this lock").footprint());
+        let block = block.expect("it was found under this lock");
+        freed = freed.plus(block.footprint());
+        keys.vnode.overflow_stored += stored_size(&block);
+        keys.vnode.observer.on_moved(row.hash);
     }
     keys.resize_blocks(freed, Footprint::default());
     store.sweep.count_spilled(moved.len());

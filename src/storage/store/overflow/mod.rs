@@ -8,7 +8,8 @@
 //! ```
 //!
 //! A key moves with its block: with a small value, or as the stub of a larger one. The overflow is
-//! swap space. The WAL stays the only durable copy, and a restart fills the overflow again.
+//! swap space. The WAL has all data, and a restart without a [checkpoint](super::checkpoint) fills
+//! the overflow again.
 //!
 //! Invariants:
 //! - A key is in the table or in the overflow, never in both. The Merkle tree, the counters and
@@ -28,6 +29,7 @@ pub(crate) mod key_sweep;
 pub mod recall;
 mod row;
 mod row_cache;
+pub(super) mod saved_index;
 mod sorted_run;
 
 use std::io;
@@ -38,7 +40,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use kvorum_base::relocation::RelocationStep;
 
 use super::block::{Block, tag_of};
-use super::page_file::{PageFile, stop_for_lost_page};
+use super::page_file::PageFile;
 use super::resize;
 use fetch::read_blocking;
 use hash_range::OverflowRange;
@@ -163,7 +165,10 @@ impl Overflow {
         matches: &mut dyn FnMut(&Block) -> bool,
     ) -> Option<&Block> {
         let rows = self.ranges[self.range_of(hash)].lookup(hash, &read_blocking);
-        rows.unwrap_or_else(stop_for_lost_page).iter().map(|row| &row.block).find(|it| matches(it))
+        rows.unwrap_or_else(|why| self.file.stop_for_lost_page(why))
+            .iter()
+            .map(|row| &row.block)
+            .find(|it| matches(it))
     }
 
     /// Whether a key with this hash may be here, and need a frame in `segment` whose payload has
@@ -201,7 +206,7 @@ impl Overflow {
             let (first, last) = adjacent.into_inner();
             let (first, last) = (first.max(*hashes.start()), last.min(*hashes.end()));
             self.visit_rows(first..=last, &mut |row| visit(&row.to_block()))
-                .unwrap_or_else(stop_for_lost_page);
+                .unwrap_or_else(|why| self.file.stop_for_lost_page(why));
         }
     }
 
@@ -220,7 +225,7 @@ impl Overflow {
                     visit(&row.to_block());
                 }
             })
-            .unwrap_or_else(stop_for_lost_page);
+            .unwrap_or_else(|why| self.file.stop_for_lost_page(why));
         }
     }
 

@@ -13,9 +13,9 @@ use super::row::OverflowRow;
 use super::sorted_run::SortedRun;
 use super::{Overflow, OverflowSize, TakenBlocks, hashes_of_tags};
 use crate::log::CommitPoint;
+use crate::store::accounting::stored_size;
 use crate::store::block::{Block, TAGS};
 use crate::store::footprint::Footprint;
-use crate::store::page_file::stop_for_lost_page;
 use crate::store::spill::append_state;
 use crate::store::table::TableMut;
 use crate::store::vnode_read::{first_expiry_of, is_alive};
@@ -53,6 +53,8 @@ pub(super) fn reinstate(
         vnode.resize_blocks(store, Footprint::default(), block.footprint());
         vnode.track_expiry(hash, None, first_expiry_of(&block), UnixMs(0));
         vnode.idle_buckets = 0;
+        vnode.overflow_stored -= stored_size(&block);
+        vnode.observer.on_moved(hash);
         if table.insert(store.seed, hash, block) {
             vnode.resize_table(store, table.size());
         }
@@ -85,7 +87,7 @@ pub(crate) fn recall_if(
     let mut taken = TakenBlocks::new();
     for index in overflow.range_of(*hashes.start())..=overflow.range_of(*hashes.end()) {
         let some = overflow.take_if(index, &|run| run.pages_of(&hashes), &takes, &read_blocking);
-        taken.extend(some.unwrap_or_else(stop_for_lost_page));
+        taken.extend(some.unwrap_or_else(|why| overflow.file.stop_for_lost_page(why)));
     }
     reinstate(&mut keys.table, (keys.vnode, keys.store), taken);
 }

@@ -4,7 +4,8 @@
 //! hash u64 │ EXPIRES + length of the row u16 │ [first expiry, in seconds u32] │ the block's image
 //! ```
 //!
-//! Only the process that wrote a row reads it, so this is no persistent format.
+//! Rows outlive a process only with a [checkpoint](crate::store::checkpoint), whose format number
+//! covers them.
 
 use kvorum_base::time::UnixMs;
 

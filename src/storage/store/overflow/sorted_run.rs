@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use kvorum_base::relocation::RelocationStep;
 use kvorum_base::threshold::Threshold;
+use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::OverflowSize;
 use super::bloom_filter::BloomFilter;
@@ -82,7 +83,7 @@ impl LogDependence {
 /// The part of a run that is in memory.
 #[derive(Debug)]
 pub(crate) struct SortedRun {
-    extent: Arc<Extent>,
+    pub(super) extent: Arc<Extent>,
     fences: Vec<PageFence>,
     pub(super) filter: BloomFilter,
     pub(crate) dependence: LogDependence,
@@ -102,6 +103,10 @@ fn checksum(serial: u32, start: usize, rows: &[u8]) -> [u8; CHECKSUM_SIZE] {
 
 const fn prefix_of(hash: u64) -> u32 {
     (hash >> 32) as u32
+}
+
+fn first_expiry_s(fences: &[PageFence]) -> u32 {
+    fences.iter().map(|fence| fence.expiry_s).min().unwrap_or(NEVER)
 }
 
 impl SortedRun {
@@ -136,12 +141,41 @@ impl SortedRun {
             extent: Arc::new(Extent::write(file, serial, out)?),
             filter: BloomFilter::new(rows.iter().map(|row| row.hash), filter_bits),
             dependence,
-            expiry_s: fences.iter().map(|fence| fence.expiry_s).min().unwrap_or(NEVER),
+            expiry_s: first_expiry_s(&fences),
             fences,
             keys: rows.len() as u32,
             stubs,
             bytes: bytes as u32,
         })
+    }
+
+    /// Appends all that memory has of it, except its extent and its filter.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let LogDependence { whole, stubs, stub_len } = self.dependence;
+        let counts = [self.keys, self.stubs, self.bytes, self.fences.len() as u32];
+        [whole, stubs, stub_len].into_iter().chain(counts).for_each(|number| out.put_u32(number));
+        for &PageFence { live, prefix, end, expiry_s } in &self.fences {
+            out.put_u64(live);
+            [prefix, end, expiry_s].into_iter().for_each(|number| out.put_u32(number));
+        }
+    }
+
+    pub(super) fn decode(
+        from: &mut Cursor<'_>,
+        extent: Extent,
+        filter: BloomFilter,
+    ) -> Result<SortedRun, WireError> {
+        let (whole, stubs, stub_len) = (from.u32()?, from.u32()?, from.u32()?);
+        let dependence = LogDependence { whole, stubs, stub_len };
+        let (keys, stubs, bytes, pages) = (from.u32()?, from.u32()?, from.u32()?, from.u32()?);
+        let mut fences = Vec::new();
+        for _ in 0..pages {
+            let (live, prefix, end) = (from.u64()?, from.u32()?, from.u32()?);
+            fences.push(PageFence { live, prefix, end, expiry_s: from.u32()? });
+        }
+        fences.shrink_to_fit();
+        let (extent, expiry_s) = (Arc::new(extent), first_expiry_s(&fences));
+        Ok(SortedRun { extent, fences, filter, dependence, expiry_s, keys, stubs, bytes })
     }
 
     pub(super) fn size(&self) -> OverflowSize {
@@ -260,7 +294,7 @@ impl SortedRun {
                 self.dependence.add(row.image());
             }
         }
-        self.expiry_s = self.fences.iter().map(|fence| fence.expiry_s).min().unwrap_or(NEVER);
+        self.expiry_s = first_expiry_s(&self.fences);
     }
 }
 

@@ -1,18 +1,20 @@
 //! The page file: holds the chunks of large collections that are [paged out](kvorum_value::paging),
 //! and the keys of the [overflows](super::overflow).
 //!
-//! It is created on first use and unlinked at once, so it ends with the process and is never
-//! synced. Space is allocated in extents of whole blocks, by best fit.
+//! It is created on first use. The next start removes it, unless a [checkpoint](super::checkpoint)
+//! names its extents. Space is allocated in extents of whole blocks, by best fit.
 //!
 //! ```text
 //!  extent   block │ block │ … │ parity: the XOR of the others
 //! ```
 //!
 //! A command may be half done when it needs a page, so damage cannot be an error. One bad block of
-//! an extent is rebuilt from the parity. After more, the node restarts in place, which rebuilds all
-//! pages from the WAL.
+//! an extent is rebuilt from the parity. After more, the node removes the file and restarts in
+//! place, which rebuilds all pages from the WAL.
 //!
 //! Invariant: free extents neither overlap nor touch, and none ends at the end of the used space.
+
+pub mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,6 +35,7 @@ use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::block_in_place;
 use kvorum_runtime::thread;
 use kvorum_value::paging::{LoadQuota, PageId, PageStore};
+use retention::RetainedExtents;
 
 /// Its name in the directory of the log.
 pub const NAME: &str = "pages";
@@ -127,6 +130,12 @@ pub(crate) struct PageFile {
     path: PathBuf,
     file: OnceLock<Arc<dyn DiskFile>>,
     extents: Mutex<ExtentAllocator>,
+    retained: Mutex<RetainedExtents>,
+    /// Whether a later store has taken over the directory, so that this one may only read.
+    is_superseded: AtomicBool,
+    is_unlinked: AtomicBool,
+    /// Bytes of the chunks of collections.
+    chunk_bytes: AtomicU64,
     cached_bytes: AtomicUsize,
     pub(super) load_quota: LoadQuota,
     reads: AtomicU64,
@@ -170,6 +179,10 @@ impl PageFile {
             path,
             file: OnceLock::new(),
             extents: Mutex::default(),
+            retained: Mutex::default(),
+            is_superseded: AtomicBool::new(false),
+            is_unlinked: AtomicBool::new(false),
+            chunk_bytes: AtomicU64::new(0),
             cached_bytes: AtomicUsize::new(0),
             load_quota: LoadQuota::default(),
             reads: AtomicU64::new(0),
@@ -177,9 +190,15 @@ impl PageFile {
         }
     }
 
-    /// Bytes of all pages.
-    pub(super) fn used(&self) -> u64 {
-        self.extents.lock().used
+    /// Bytes of all pages that are in use.
+    pub(crate) fn used(&self) -> u64 {
+        let retained = self.retained_bytes();
+        self.extents.lock().used.saturating_sub(retained)
+    }
+
+    /// Bytes of those that are chunks of collections.
+    pub(super) fn chunk_bytes(&self) -> u64 {
+        self.chunk_bytes.load(Ordering::Relaxed)
     }
 
     /// About the bytes that it takes on the disk, with the free ones that it has not returned yet.
@@ -203,11 +222,15 @@ impl PageFile {
         self.lacks_space.load(Ordering::Relaxed)
     }
 
-    fn free_extent(&self, offset: u64, len: u32) {
-        let len = extent_len(len);
+    /// The file, unless it is no longer this store's to change.
+    fn writable_file(&self) -> Option<&Arc<dyn DiskFile>> {
+        self.file.get().filter(|_| !self.is_superseded.load(Ordering::Acquire))
+    }
+
+    fn free_extent(&self, offset: u64, len: u64) {
         // First, because the extent may be allocated again as soon as it is free.
         let discard = |file: &Arc<dyn DiskFile>| file.discard(offset..offset + len).is_ok();
-        let is_returned = self.lacks_space() && self.file.get().is_some_and(discard);
+        let is_returned = self.lacks_space() && self.writable_file().is_some_and(discard);
         let mut extents = self.extents.lock();
         extents.free(offset, len);
         extents.peak -= if is_returned { len } else { 0 };
@@ -221,10 +244,11 @@ impl PageFile {
     /// Returns some free space to the file system. Returns whether there may be more. Blocks on the
     /// disk.
     pub(crate) fn shrink(&self) -> bool {
+        self.release_shared_extents();
         let mut extents = self.extents.lock();
         let len = extents.file_len.saturating_sub(SHRINK_STEP.get()).max(extents.end);
         let is_worthwhile = len == 0 || extents.file_len - len == SHRINK_STEP.get();
-        let Some(file) = self.file.get() else { return false };
+        let Some(file) = self.writable_file() else { return false };
         if !is_worthwhile || len == extents.file_len {
             return extents.next_to_discard().is_some_and(|bytes| file.discard(bytes).is_ok());
         }
@@ -234,13 +258,34 @@ impl PageFile {
 
     /// The file, which is created under the allocator's lock.
     fn open(&self, _locked: &mut ExtentAllocator) -> io::Result<&Arc<dyn DiskFile>> {
+        if self.is_superseded.load(Ordering::Acquire) {
+            return Err(io::Error::other("the store is closed"));
+        }
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
         remove_if_exists(&*self.disk, &self.path)?;
         let file = self.disk.create(&self.path)?;
-        self.disk.remove(&self.path)?;
         Ok(self.file.get_or_init(|| file))
+    }
+
+    /// Lets the file end with this process, so that no start uses a checkpoint of it.
+    pub(crate) fn unlink(&self) {
+        if self.file.get().is_some() && !self.is_unlinked.swap(true, Ordering::Relaxed) {
+            // If it stays, the next start removes it, or meets the same fault.
+            let _ = self.disk.remove(&self.path);
+        }
+    }
+
+    /// Has the process start again, as after a crash. The work that needs the page keeps its locks
+    /// until then.
+    pub(super) fn stop_for_lost_page<T>(&self, why: io::Error) -> T {
+        error!(%why, "cannot read a page of the page file; all pages must be rebuilt from the WAL");
+        block_in_place(|| self.unlink());
+        assert!(DiskCalls::of_process().report_lost_page(), "a page is lost: {why}");
+        loop {
+            block_in_place(|| thread::sleep(Duration::from_secs(3_600)));
+        }
     }
 
     /// A number that no recent extent has.
@@ -296,7 +341,8 @@ impl PageFile {
             let mut extent =
                 self.read_bytes(offset, extent_len(len) as usize, ReadMode::Blocking)?;
             if !is_intact(&extent) {
-                let lost = || stop_for_lost_page(io::Error::other("several blocks are damaged"));
+                let lost =
+                    || self.stop_for_lost_page(io::Error::other("several blocks are damaged"));
                 let block = rebuild_block(&mut extent, &is_intact).unwrap_or_else(lost);
                 // If it stays damaged, the next read repairs it again.
                 let _ = self
@@ -324,16 +370,6 @@ pub(super) fn wait_if_uncached(
     read(ReadMode::CachedOnly).or_else(|_| block_in_place(|| read(ReadMode::Blocking)))
 }
 
-/// Has the process start again, as after a crash. The work that needs the page keeps its locks until
-/// then.
-pub(super) fn stop_for_lost_page<T>(why: io::Error) -> T {
-    error!(%why, "cannot read a page of the page file; all pages must be rebuilt from the WAL");
-    assert!(DiskCalls::of_process().report_lost_page(), "a page is lost: {why}");
-    loop {
-        block_in_place(|| thread::sleep(Duration::from_secs(3_600)));
-    }
-}
-
 /// Bytes in the page file that never change, and are freed on drop. Its owner verifies them.
 #[derive(Debug)]
 pub(crate) struct Extent {
@@ -341,18 +377,21 @@ pub(crate) struct Extent {
     offset: u64,
     len: u32,
     pub(super) serial: u32,
+    /// The number of the latest checkpoint that names it; 0 if none does.
+    named_by: AtomicU32,
 }
 
 impl Extent {
     /// Writes at least one byte.
     pub(super) fn write(file: &Arc<PageFile>, serial: u32, bytes: Vec<u8>) -> io::Result<Extent> {
         let len = bytes.len() as u32;
-        Ok(Extent { offset: file.write_extent(bytes)?, file: file.clone(), len, serial })
+        let (offset, named_by) = (file.write_extent(bytes)?, AtomicU32::new(0));
+        Ok(Extent { file: file.clone(), offset, len, serial, named_by })
     }
 
     /// An extent that takes no space.
     pub(super) fn empty(file: &Arc<PageFile>) -> Extent {
-        Extent { file: file.clone(), offset: 0, len: 0, serial: 0 }
+        Extent { file: file.clone(), offset: 0, len: 0, serial: 0, named_by: AtomicU32::new(0) }
     }
 
     pub(super) fn read(&self, bytes: Range<u32>, mode: ReadMode) -> io::Result<Vec<u8>> {
@@ -368,7 +407,8 @@ impl Extent {
 impl Drop for Extent {
     fn drop(&mut self) {
         if self.len > 0 {
-            self.file.free_extent(self.offset, self.len);
+            let bytes = self.offset..self.offset + extent_len(self.len);
+            self.file.retire(bytes, *self.named_by.get_mut());
         }
     }
 }
@@ -378,19 +418,18 @@ impl PageStore for PageFile {
         let len = u32::try_from(bytes.len()).ok()?;
         let mut blocks = Vec::with_capacity(extent_len(len) as usize);
         blocks.extend_from_slice(bytes);
-        Some(PageId {
-            offset: self.write_extent(blocks).ok()?,
-            len,
-            checksum: crc32fast::hash(bytes),
-        })
+        let offset = self.write_extent(blocks).ok()?;
+        self.chunk_bytes.fetch_add(len.into(), Ordering::Relaxed);
+        Some(PageId { offset, len, checksum: crc32fast::hash(bytes) })
     }
 
     fn read(&self, page: PageId) -> Vec<u8> {
-        self.try_read(page).unwrap_or_else(stop_for_lost_page)
+        self.try_read(page).unwrap_or_else(|why| self.stop_for_lost_page(why))
     }
 
     fn free(&self, page: PageId) {
-        self.free_extent(page.offset, page.len);
+        self.chunk_bytes.fetch_sub(page.len.into(), Ordering::Relaxed);
+        self.free_extent(page.offset, extent_len(page.len));
     }
 
     fn cached_bytes(&self) -> &AtomicUsize {
