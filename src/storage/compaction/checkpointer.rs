@@ -5,9 +5,9 @@
 //!     ─► sync the file, rename it, sync the directory ─► free the extents of the last one
 //! ```
 //!
-//! One is written once the log has grown by its size. So checkpoints at most double the bytes that
-//! the log writes, and a start reads about twice `maxmemory` at most. A scan that frees segments
-//! writes one before it removes them, and is therefore made about as long.
+//! One is written once the log has grown by its size, and sooner if those writes had to read pages,
+//! as their replay will. So the time of a start depends on `maxmemory` alone. A scan that frees
+//! segments writes one before it removes them, and is therefore made about as long.
 //!
 //! Invariant: the extents of a checkpoint are freed only once its removal is durable.
 
@@ -38,8 +38,11 @@ const INTERVAL_SIZE_MIN: Threshold<u64> = Threshold { product: 4 << 20, tests: 8
 /// one too often.
 const LONG_LOG_INTERVALS: u64 = 8;
 
-/// A stop writes one if the log has grown by this part of an interval.
-const STOP_DIVISOR: u64 = 8;
+/// Reading a page takes as long as replaying so many bytes.
+const PAGE_READ_COST: u64 = 192;
+
+/// Neither page reads nor a stop cause one before the log has grown by this part of an interval.
+const GROWTH_MIN_DIVISOR: u64 = 8;
 
 /// Interval between checks whether a group has committed what was saved.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -52,18 +55,25 @@ pub(super) struct Checkpointer {
     store: Arc<Store>,
     /// [`Self::log_growth`] when the last one was begun, or a removal has left none.
     last_growth: u64,
+    /// The page reads until then.
+    last_reads: u64,
     failed_at: Option<Instant>,
 }
 
 impl Checkpointer {
     pub(super) fn new(log: Arc<Log>, store: Arc<Store>) -> Checkpointer {
-        Checkpointer { log, store, last_growth: 0, failed_at: None }
+        Checkpointer { log, store, last_growth: 0, last_reads: 0, failed_at: None }
     }
 
     /// The bytes that the start has replayed, and those appended since.
     fn log_growth(&self) -> u64 {
         let appended: u64 = (0..self.log.lanes()).map(|lane| self.log.appended(lane)).sum();
         self.store.checkpoint.replayed_bytes.load(Relaxed) + appended
+    }
+
+    /// Whether the log has grown enough for an early checkpoint.
+    fn has_tail(&self) -> bool {
+        self.log_growth() - self.last_growth >= self.interval() / GROWTH_MIN_DIVISOR
     }
 
     /// The bytes of log that one checkpoint is worth.
@@ -91,7 +101,9 @@ impl Checkpointer {
     pub(super) fn step(&mut self, is_stopped: &dyn Fn() -> bool) {
         let Some(pages) = self.pages_if_wanted() else { return self.discard() };
         let interval = self.interval();
-        let is_due = self.log_growth() - self.last_growth >= interval
+        let (bytes, reads) =
+            (self.log_growth() - self.last_growth, pages.reads() - self.last_reads);
+        let is_due = bytes + reads * PAGE_READ_COST >= interval && self.has_tail()
             || match pages.may_have_checkpoint() {
                 true => pages.checkpoint_bytes() >= interval.max(pages.used() / 2),
                 false => self.is_log_long(),
@@ -131,7 +143,7 @@ impl Checkpointer {
             self.discard();
         }
         if self.store.checkpoint.size() == 0 {
-            self.last_growth = self.log_growth();
+            (self.last_growth, self.last_reads) = (self.log_growth(), self.store.page_stats().1);
         }
     }
 
@@ -139,9 +151,8 @@ impl Checkpointer {
     pub(super) fn stop(&mut self) {
         let is_stable =
             !self.log.has_entries() || self.log.stable_position() >= self.log.end_position();
-        let has_tail = self.store.checkpoint.size() == 0
-            || self.log_growth() - self.last_growth >= self.interval() / STOP_DIVISOR;
-        if let Some(pages) = self.pages_if_wanted().filter(|_| is_stable && has_tail) {
+        let is_due = self.store.checkpoint.size() == 0 || self.has_tail();
+        if let Some(pages) = self.pages_if_wanted().filter(|_| is_stable && is_due) {
             self.write(&pages, None, &|| true);
         }
         if self.store.checkpoint.size() == 0 {
@@ -156,13 +167,13 @@ impl Checkpointer {
         first_needed: Option<(usize, u32)>,
         is_stopped: &dyn Fn() -> bool,
     ) {
-        let (began, growth) = (Instant::now(), self.log_growth());
+        let (began, counts) = (Instant::now(), (self.log_growth(), pages.reads()));
         pages.begin_checkpoint();
         match self.try_write(pages, first_needed, is_stopped) {
             Ok((manifest, size)) => {
                 let old = self.store.checkpoint.durable.lock().replace((manifest, size));
                 pages.expire_earlier_checkpoints(old.map(|(old, _)| old.stamp));
-                self.last_growth = growth;
+                (self.last_growth, self.last_reads) = counts;
                 self.store.checkpoint.written.fetch_add(1, Relaxed);
                 debug!(size, milliseconds = began.elapsed().as_millis(), "wrote a checkpoint");
             }

@@ -289,6 +289,22 @@ fn long_log_has_a_checkpoint_at_each_step_of_its_compaction() {
 }
 
 #[test]
+fn page_reads_bring_a_checkpoint_forward_only_after_some_writes() {
+    let disk = SimDisk::default();
+    let mut rig = filled(&disk);
+    checkpoint(&mut rig);
+    let store = rig.store.clone();
+    while store.page_stats().1 < BUDGET / 64 {
+        rig.state();
+    }
+    for (writes, written) in [(10, 1), (400, 2), (100, 2)] {
+        (0..writes).for_each(|nth| put(&store, KEYS + nth, b"1"));
+        rig.compactor.checkpointer.step(&|| false);
+        assert_eq!(store.checkpoint.written(), written, "after {writes} writes");
+    }
+}
+
+#[test]
 fn tombstones_on_disk_are_still_purged() {
     let disk = SimDisk::default();
     let mut rig = filled(&disk);
@@ -421,8 +437,9 @@ fn format_is_unchanged() {
     use crate::store::checkpoint::file::{CheckpointReader, RecordKind};
 
     let (disk, mut rng) = (SimDisk::default(), Rng::with_seed(5));
-    // No sweep runs, so that the bytes do not depend on its tuning.
-    let mut rig = open_with(&disk, 1 << 30);
+    // No sweep runs and no segment is sealed, so that the bytes depend on no tuning or timing.
+    let rig = StoreFixture::open_with(Arc::new(disk.clone()), log_dir(), 1 << 30, 4 << 20);
+    let mut rig = rig.unwrap();
     churn(&rig.store, &mut rng, 300);
     vnodes().for_each(|vnode| rig.store.write(vnode, NOW, move_all));
     let rows = crc32fast::hash(&disk.bytes(&path("pages")).unwrap());
@@ -437,5 +454,5 @@ fn format_is_unchanged() {
         len += payload.len();
         sum += payload.iter().map(|&byte| u64::from(byte) * kind as u64).sum::<u64>();
     }
-    assert_eq!((rows, len, sum), (3_454_017_636, 70_283, 6_301_121));
+    assert_eq!((rows, len, sum), (3_454_017_636, 70_283, 6_308_149));
 }

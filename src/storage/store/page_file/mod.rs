@@ -237,7 +237,7 @@ impl PageFile {
     }
 
     /// Number of pages read so far.
-    pub(super) fn reads(&self) -> u64 {
+    pub(crate) fn reads(&self) -> u64 {
         self.reads.load(Ordering::Relaxed)
     }
 
