@@ -218,6 +218,10 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
             biased;
             why = &mut stop_reason => why,
             started = start(&node, peers, import) => {
+                if let Err(why) = &started && node.engine.is_loading() && node.engine.has_abandoned_checkpoint() {
+                    warn!(%why, "restarting to replay the whole log; no write is lost");
+                    return Ok(());
+                }
                 started?;
                 report_start(settings, &node, &addresses);
                 stop_reason.await
@@ -250,7 +254,7 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
 /// # Errors
 /// The node is still loading and has just written that page, so another start would end the same way.
 async fn record_lost_page(node: &Node, node_state: Arc<NodeState>) -> io::Result<()> {
-    if node.engine.is_loading() && !node.engine.has_lost_adopted_page() {
+    if node.engine.is_loading() && !node.engine.has_abandoned_checkpoint() {
         return Err(io::Error::other("its disk does not return what was written to it"));
     }
     warn!("restarting to rebuild the page file; no write is lost, and clients must reconnect");

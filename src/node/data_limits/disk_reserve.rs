@@ -88,7 +88,7 @@ impl DataLimiter {
         let lacks_space = needed > 0
             && (is_low(DiskSpace { used: used + more, free: free - more }, log_bytes, true)
                 || maxdisk > 0 && self.engine.disk_claim() + needed > maxdisk);
-        stores().for_each(|store| store.checkpoint.set_lacks_space(lacks_space));
+        stores().for_each(|store| store.set_has_checkpoint_space(!lacks_space));
     }
 
     /// Tells each log how large a write its replicas can store. A frame that they cannot would hold up

@@ -66,10 +66,10 @@ impl Engine {
         of_groups.chain(self.loading()).reduce(LoadingStats::plus)
     }
 
-    /// Whether a store has lost a page of a file that an earlier process had written.
-    pub fn has_lost_adopted_page(&self) -> bool {
-        self.store.has_lost_adopted_page()
-            || self.attached().iter().any(|it| it.has_lost_adopted_page())
+    /// Whether one of the stores has given up the checkpoint that it started from.
+    pub fn has_abandoned_checkpoint(&self) -> bool {
+        self.store.has_abandoned_checkpoint()
+            || self.attached().iter().any(|it| it.has_abandoned_checkpoint())
     }
 }
 

@@ -24,6 +24,9 @@ const INTERVAL_MS: u64 = 7 * 24 * 3_600_000;
 /// Interval between checks whether one is due. The first leaves a start alone.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 
+/// The same until the first check after a start from a checkpoint, which has not read the log.
+const CHECKPOINT_CHECK_DELAY: Duration = Duration::from_secs(60);
+
 /// The state of a node's scrub.
 #[derive(Debug, Default)]
 pub struct Scrubber {
@@ -98,13 +101,17 @@ impl Engine {
         let (scrubber, node_state) = (&self.scrubber, self.node_state.clone());
         let last = spawn_blocking(move || node_state.last_scrub()).await.unwrap_or_default();
         scrubber.ended_ms.store(last.0, Relaxed);
-        loop {
-            let _ = timeout(CHECK_INTERVAL, scrubber.wake.notified()).await;
-            // Such a start has not read the log.
-            let is_unverified = scrubber.rate.load(Relaxed) > 0
+        let is_unverified = || {
+            scrubber.rate.load(Relaxed) > 0
                 && scrubber.begun.load(Relaxed) == 0
-                && self.persistence().checkpoints_restored > 0;
-            if scrubber.is_requested.load(Relaxed) || is_unverified || scrubber.is_due(clock::now())
+                && self.persistence().checkpoints_restored > 0
+        };
+        loop {
+            let delay = if is_unverified() { CHECKPOINT_CHECK_DELAY } else { CHECK_INTERVAL };
+            let _ = timeout(delay, scrubber.wake.notified()).await;
+            if scrubber.is_requested.load(Relaxed)
+                || is_unverified()
+                || scrubber.is_due(clock::now())
             {
                 scrubber.is_running.store(true, Relaxed);
                 self.scrub().await;

@@ -67,7 +67,11 @@ impl Host {
         let host = self.clone();
         let process = simulator::start_process(self.machine.clone(), async move {
             let outcome = serve(&settings).await;
-            host.end_process(ExitStatus::from_raw(i32::from(outcome.is_err()) << 8));
+            let end = || host.end_process(ExitStatus::from_raw(i32::from(outcome.is_err()) << 8));
+            match outcome {
+                Ok(ExitAction::Restart(_)) => host.disk.keep_size_through(end),
+                _ => end(),
+            }
             match outcome {
                 Ok(ExitAction::Stop) => {}
                 Ok(ExitAction::Restart(changes)) => {

@@ -174,6 +174,58 @@ fn page_file_that_is_ruined_at_rest_costs_one_full_replay() {
     });
 }
 
+/// A later change of the hash needs its old frame, which the start has not verified.
+#[test]
+fn flipped_bit_before_the_checkpoint_is_repaired_and_costs_no_write() {
+    simulate(|| {
+        for level in [Level::Eventual, Level::Linear] {
+            let cluster = &mut level.start(1, &format!("{ARGS} --lanes 1"));
+            let old = random_text(1_500);
+            run(cluster, 1, &format!("HSET cold old {old}"));
+            let model = Model::filled(cluster);
+            settle();
+            assert!(cluster.terminate(1).success());
+            cluster.restart(1);
+            run(cluster, 1, "HSET cold new 1");
+            cluster.kill(1);
+            let dir = if level == Level::Linear { "linear/0/log" } else { "log" };
+            let name =
+                format!("{dir}/lane-00/000000000{}.seg", 1 + u8::from(level == Level::Linear));
+            let mut bytes = cluster.read_file(1, &name).expect("the first segment with keys");
+            let at =
+                bytes.windows(40).position(|it| it == &old.as_bytes()[..40]).expect("the frame");
+            bytes[at + 100] ^= 1;
+            cluster.write_file(1, &name, &bytes);
+            cluster.restart(1);
+            let both = Value::Array(vec![Value::bulk(&old), Value::bulk("1")]);
+            assert_eq!(run(cluster, 1, "HMGET cold old new"), both, "{level:?}");
+            assert!(cluster.log_text(1).contains("cannot start from the checkpoint"), "{level:?}");
+            model.assert_at(cluster, 1);
+        }
+    });
+}
+
+/// The list's pages must be written again, for which only the checkpoint's space is left.
+#[test]
+fn node_on_a_full_disk_gives_its_checkpoint_up_in_order_to_start() {
+    simulate(|| {
+        for level in [Level::Eventual, Level::Linear] {
+            let cluster = &mut level.start(1, ARGS);
+            let model = Model::filled(cluster);
+            (0..300).for_each(|_| {
+                drop(run(cluster, 1, &format!("RPUSH list {}", random_text(10_000))))
+            });
+            settle();
+            assert!(cluster.terminate(1).success());
+            cluster.set_disk_space(1, Some(100 << 10));
+            cluster.restart(1);
+            assert_eq!(run(cluster, 1, "LLEN list"), Value::Integer(300));
+            assert!(cluster.log_text(1).contains("cannot start from the checkpoint"), "{level:?}");
+            model.assert_at(cluster, 1);
+        }
+    });
+}
+
 #[test]
 fn checkpoint_gives_way_to_the_data_under_maxdisk() {
     simulate(|| {

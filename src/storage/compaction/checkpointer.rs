@@ -18,12 +18,16 @@ use std::time::Duration;
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::threshold::Threshold;
+use kvorum_base::time::UnixMs;
+use kvorum_base::wire::WireWrite;
+use kvorum_ring::database::Database;
 use kvorum_runtime::time::Instant;
 use kvorum_runtime::{debug, host, thread, warn};
 
 use crate::log::Log;
 use crate::log::disk::remove_if_exists;
-use crate::log::position::{LogPosition, pack_position};
+use crate::log::frame::{FrameKind, HEADER_SIZE};
+use crate::log::position::{LogPosition, unpack_position};
 use crate::log::segment::temp_name;
 use crate::store::Store;
 use crate::store::checkpoint::capture::save_vnode;
@@ -167,6 +171,9 @@ impl Checkpointer {
         first_needed: Option<(usize, u32)>,
         is_stopped: &dyn Fn() -> bool,
     ) {
+        if !self.store.is_checkpoint_approved() {
+            return;
+        }
         let (began, counts) = (Instant::now(), (self.log_growth(), pages.reads()));
         pages.begin_checkpoint();
         match self.try_write(pages, first_needed, is_stopped) {
@@ -196,24 +203,19 @@ impl Checkpointer {
         let (log, store, disk) = (&*self.log, &*self.store, &**self.log.disk());
         let temp = log.dir().join(temp_name(NAME));
         remove_if_exists(disk, &temp)?;
-        let (mut out, mut vnodes) = (CheckpointWriter::new(disk.create(&temp)?)?, Vec::new());
-        let mut ends = vec![LogPosition::default(); log.lanes()];
+        let (mut out, mut vnodes) = (CheckpointWriter::new(disk.create(&temp)?, log)?, Vec::new());
         for vnode in (0..store.vnode_count()).map(VnodeId) {
-            if log.lacks_space() {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            let saved = save_vnode((store, log), vnode, &mut out)?;
-            ends[log.lane(vnode)] = saved.position;
-            vnodes.push(saved);
+            vnodes.push(save_vnode((store, log), vnode, &mut out)?);
         }
-        self.wait_until_permanent(ends[0], is_stopped)?;
+        let number = host::random_u64()?;
+        let ends = self.end_lanes(number, is_stopped)?;
         let span_of = |(lane, &end): (usize, &LogPosition)| {
             let first = log.segments(lane).first().map_or(end.segment, |first| first.number);
             let needed = first_needed.filter(|&(of, _)| of == lane).map_or(0, |(_, first)| first);
             LaneSpan::new(log, lane, first.max(needed).min(end.segment), end)
         };
         let lanes = ends.iter().enumerate().map(span_of).collect::<io::Result<_>>()?;
-        let stamp = pages.persist(host::random_u64()?)?;
+        let stamp = pages.persist(number)?;
         let manifest = CheckpointManifest::new(store, stamp, lanes, vnodes);
         out.append(RecordKind::Manifest, &manifest.encode())?;
         let size = out.finish()?;
@@ -222,21 +224,39 @@ impl Checkpointer {
         Ok((manifest, size))
     }
 
-    /// Waits until no crash and no new leader can take back a frame that was saved. In a group's log,
-    /// those are before `end`.
-    fn wait_until_permanent(
+    /// For each lane, a permanent position after all that was saved, whose last bytes no other log has.
+    /// That is a seal in a group's log, and otherwise the removal of a key with this random `number`.
+    fn end_lanes(
         &self,
-        end: LogPosition,
+        number: u64,
         is_stopped: &dyn Fn() -> bool,
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<LogPosition>> {
+        let log = &self.log;
+        if log.has_entries() {
+            self.wait_until_permanent(log.end_position(), is_stopped)?;
+            return Ok(vec![unpack_position(log.stable_position())]);
+        }
+        let key = Database::INTERNAL.stored(format!("{NAME}:{number:016x}").as_bytes());
+        let end_lane = |lane: usize| {
+            self.store.write(VnodeId(lane as u16), UnixMs(0), |keys| {
+                let start = keys.journal.append_copy(FrameKind::Gone, |out| out.put(&key));
+                LogPosition { offset: start.offset + (HEADER_SIZE + key.len()) as u32, ..start }
+            })
+        };
+        let ends = (0..log.lanes()).map(end_lane).collect();
+        self.wait_until_permanent(0, is_stopped)?;
+        Ok(ends)
+    }
+
+    /// Waits until no crash and no new leader can take back a frame that was saved. In a group's log,
+    /// those are before the packed position `end`.
+    fn wait_until_permanent(&self, end: u64, is_stopped: &dyn Fn() -> bool) -> io::Result<()> {
         let log = &self.log;
         loop {
             log.sync().map_err(io::Error::other)?;
             if log.health().failed_syncs > 0 {
                 return Err(io::Error::other("an fsync of the log has failed"));
-            } else if !log.has_entries()
-                || log.stable_position() >= pack_position(end.segment, end.offset)
-            {
+            } else if !log.has_entries() || log.stable_position() >= end {
                 return Ok(());
             } else if is_stopped() {
                 return Err(io::ErrorKind::Interrupted.into());

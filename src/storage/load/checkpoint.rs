@@ -1,7 +1,7 @@
 //! Starts a store from its [checkpoint](crate::store::checkpoint), if that can be trusted.
 //!
 //! The file is read twice. The first pass verifies it and changes nothing, so that a full replay
-//! can still follow.
+//! can still follow. Any later doubt fails the start, and leaves that replay to the next one.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,7 +10,7 @@ use kvorum_base::id::VnodeId;
 use kvorum_base::wire::Cursor;
 use kvorum_runtime::{host, warn};
 
-use super::RecoveryProgress;
+use super::{RecoveryProgress, RecoveryReport};
 use crate::log::Log;
 use crate::log::disk::remove_if_exists;
 use crate::log::position::LogPosition;
@@ -90,7 +90,7 @@ impl VerifiedCheckpoint {
     /// Fills the empty `store`.
     ///
     /// # Errors
-    /// The file can no longer be read. The store must not be used; the next start replays the log.
+    /// The disk has failed or is full. The store must not be used.
     pub(super) fn restore(
         mut self,
         log: &Log,
@@ -98,25 +98,38 @@ impl VerifiedCheckpoint {
         progress: &RecoveryProgress,
     ) -> io::Result<()> {
         store.checkpoint.was_restored.store(true, Relaxed);
-        let mut restore_all = || {
-            let (mut reader, mut counted) = (reader_of(log)?, 0);
-            for vnode in (0..store.vnode_count()).map(VnodeId) {
-                restore_vnode(store, vnode, &mut reader, &mut self.pages)?;
-                progress.bytes_done.fetch_add(reader.offset - counted, Relaxed);
-                counted = reader.offset;
-            }
-            progress.bytes_done.fetch_add(self.size - counted, Relaxed);
-            Ok(())
-        };
-        restore_all().map_err(|why: io::Error| {
-            let path = log.dir().join(NAME);
-            let _ = log.disk().remove(&path);
-            io::Error::other(format!("{}: {why}; the next start does without it", path.display()))
-        })?;
+        let (mut reader, mut counted) = (reader_of(log)?, 0);
+        for vnode in (0..store.vnode_count()).map(VnodeId) {
+            restore_vnode(store, vnode, &mut reader, &mut self.pages)?;
+            progress.bytes_done.fetch_add(reader.offset - counted, Relaxed);
+            counted = reader.offset;
+        }
+        progress.bytes_done.fetch_add(self.size - counted, Relaxed);
         self.pages.finish();
         *store.checkpoint.durable.lock() = Some((self.manifest, self.size));
         Ok(())
     }
+}
+
+/// Fails a start from a checkpoint that has met damage. A full replay reads every segment, and so
+/// can repair it from parity; skipping a frame whose base is unreadable would lose that write.
+pub(super) fn check_undamaged(store: &Store, report: &RecoveryReport) -> io::Result<()> {
+    let is_damaged = !report.corruptions.is_empty() || store.damage.has_segments();
+    match is_damaged && store.checkpoint.was_restored() {
+        true => Err(io::Error::other("the log is damaged")),
+        false => Ok(()),
+    }
+}
+
+/// Removes the checkpoint of a start that has failed. A full replay may succeed: it also needs less
+/// space.
+pub(super) fn abandon(log: &Log, store: &Store, why: io::Error) -> io::Error {
+    if !store.checkpoint.was_restored() {
+        return why;
+    }
+    store.pages.iter().for_each(|pages| pages.unlink());
+    remove_derived_files(&**log.disk(), log.dir());
+    io::Error::other(format!("cannot start from the checkpoint: {why}"))
 }
 
 fn reader_of(log: &Log) -> io::Result<CheckpointReader> {

@@ -33,6 +33,7 @@ use crate::log::position::LogPosition;
 use crate::log::scan::AffectedVnodes;
 use crate::store::Store;
 
+use super::checkpoint::{abandon, check_undamaged};
 use super::key_file::KeyStub;
 use super::{CorruptRange, Corruption, RecoveryReport};
 
@@ -173,7 +174,9 @@ pub fn replay_deferred(log: &Log, store: &Store, report: &mut RecoveryReport) ->
                 100 * done / count
             );
         }
-        VnodeReplay { log, store, vnode, report, next_sweep: 0 }.run(queue)?;
+        VnodeReplay { log, store, vnode, report, next_sweep: 0 }
+            .run(queue)
+            .map_err(|why| abandon(log, store, why))?;
         report.hlc_max = report.hlc_max.max(store.hlc(vnode));
     }
     log.raise_ceiling(report.hlc_max);
@@ -237,6 +240,8 @@ impl VnodeReplay<'_> {
             let damage = CorruptRange { lane, segment, range, suspect, corruption };
             self.report.record(log.layout(), damage);
         }
+        // At once, because a sweep would log the key without the frame.
+        check_undamaged(store, self.report)?;
         // No sweep can spill the unfinished values yet, and each would visit them all.
         if store.used() >= self.next_sweep {
             store.spill_if_needed(UnixMs(0));

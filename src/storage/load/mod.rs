@@ -270,7 +270,8 @@ struct ReplaySegment {
 ///
 /// # Errors
 /// A disk error, or a segment from another cluster, data directory or program version. The store is
-/// then partly filled and must not be used; the log is unharmed.
+/// then partly filled and must not be used; the log is unharmed. If it [has abandoned a
+/// checkpoint](Store::has_abandoned_checkpoint), another attempt may succeed.
 pub fn recover(
     log: &Log,
     store: &Store,
@@ -352,8 +353,12 @@ pub(super) fn recover_with_threads(
         let parts = restored.and_then(|()| parallel_map(threads, &shares, replay));
         drop::<Sender<()>>(done);
         parts
-    })?;
-    parts.into_iter().for_each(|part| report.add(part));
+    });
+    let replayed = parts.and_then(|parts| {
+        parts.into_iter().for_each(|part| report.add(part));
+        checkpoint::check_undamaged(store, &report)
+    });
+    replayed.map_err(|why| checkpoint::abandon(log, store, why))?;
     #[cfg(any(test, feature = "simulation"))]
     replay_comparison::check_start(log, store, &report, (&plans, &repairs));
     report.repaired = repairs.paths();

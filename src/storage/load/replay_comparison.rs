@@ -1,6 +1,7 @@
 //! In unit tests and simulations, each start from a checkpoint is compared with a full replay.
 //!
-//! The two may differ only in the dead keys that the GC watermark drops without a frame.
+//! The two may differ only in the dead keys and the causal history that the GC watermark drops without a
+//! frame.
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::threshold::Threshold;
@@ -26,8 +27,7 @@ pub(super) fn check_start(
     report: &RecoveryReport,
     (plans, repairs): (&[Vec<ReplaySegment>], &ParityRepairs),
 ) {
-    let is_whole = report.corruptions.is_empty() && report.deferred.is_empty();
-    if !IS_ENABLED.get() || !store.checkpoint.was_restored() || !is_whole {
+    if !IS_ENABLED.get() || !store.checkpoint.was_restored() || !report.deferred.is_empty() {
         return;
     }
     let (replayed, layout) = (Store::new(log.layout().vnodes, store.seed()), log.layout());

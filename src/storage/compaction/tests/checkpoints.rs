@@ -348,19 +348,35 @@ fn damaged_missing_or_older_file_costs_a_full_replay() {
     }
 }
 
+/// The two logs have one length, and end with the same long values.
 #[test]
 fn checkpoint_is_not_used_with_a_log_that_has_diverged() {
-    let (disk, other) = (SimDisk::default(), SimDisk::default());
-    checkpoint(&mut filled(&disk));
-    let mut rig = open(&other);
-    (0..2 * KEYS).for_each(|nth| put(&rig.store, nth, b"2"));
-    checkpoint(&mut rig);
-    let copy = other.fork();
+    let [(ours, _), (theirs, expected)] = [b"a", b"b"].map(|value| {
+        let (disk, mut rng) = (SimDisk::default(), Rng::with_seed(1));
+        let rig = StoreFixture::open_with(Arc::new(disk.clone()), log_dir(), BUDGET, 4 << 20);
+        let mut rig = rig.unwrap();
+        (0..KEYS).for_each(|nth| put(&rig.store, nth, value));
+        let long = Vec::from_iter((0..5_000).map(|_| rng.u8(..)));
+        (0..20).for_each(|nth| put(&rig.store, nth, &long));
+        checkpoint(&mut rig);
+        (disk.fork(), digests(&rig))
+    });
     for file in ["checkpoint", "pages"].map(path) {
-        copy.set_bytes(&file, &disk.bytes(&file).unwrap());
+        theirs.set_bytes(&file, &ours.bytes(&file).unwrap());
     }
-    let again = open(&copy);
-    assert!(digests(&again) == digests(&rig) && !again.store.checkpoint.was_restored());
+    let again = open(&theirs);
+    assert!(digests(&again) == expected && !again.store.checkpoint.was_restored());
+}
+
+#[test]
+fn no_checkpoint_is_written_before_its_space_is_measured() {
+    let mut rig = filled(&SimDisk::default());
+    rig.store.checkpoint.approved_size.store(0, Relaxed);
+    rig.compactor.step();
+    assert_eq!(rig.store.checkpoint.written(), 0);
+    rig.store.set_has_checkpoint_space(true);
+    rig.compactor.step();
+    assert_eq!(rig.store.checkpoint.written(), 1);
 }
 
 #[test]
@@ -401,7 +417,7 @@ fn stop_leaves_a_checkpoint_or_no_page_file() {
     let mut rig = filled(&disk);
     rig.compactor.checkpointer.stop();
     assert!(restarts_equal(&rig, &disk, 0));
-    rig.store.checkpoint.set_lacks_space(true);
+    rig.store.set_has_checkpoint_space(false);
     rig.compactor.step();
     assert_eq!(rig.store.checkpoint_space().0, 0);
     rig.compactor.checkpointer.stop();

@@ -330,6 +330,7 @@ impl StoreFixture {
         let store = Arc::new(Store::with_log(LAYOUT.vnodes, SEED, log.clone()));
         store.set_only_replica(UNREPLICATED, true);
         store.set_budget(budget);
+        store.checkpoint.approved_size.store(u64::MAX, std::sync::atomic::Ordering::Relaxed);
         prepare(&store);
         let past = LastShutdown { clean: false, machine_restarted: true };
         let mut report = recover(&log, &store, past, &RecoveryProgress::default())?;

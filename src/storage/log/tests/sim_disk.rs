@@ -189,6 +189,13 @@ impl SimDisk {
         state.is_quota = false;
     }
 
+    /// Keeps its size through `restart`, so that the space of closed files becomes free.
+    pub fn keep_size_through(&self, restart: impl FnOnce()) {
+        let size = self.0.lock().space;
+        restart();
+        self.0.lock().space = size;
+    }
+
     /// Refuses further allocation although it reports free space, until [`Self::set_space`].
     pub fn exhaust_quota(&self) {
         self.set_space(Some(0));

@@ -70,7 +70,7 @@ struct LargeSnapshot {
 }
 
 impl LargeSnapshot {
-    fn write(mut self, store: &Store, out: &mut CheckpointWriter) -> io::Result<()> {
+    fn write(mut self, store: &Store, out: &mut CheckpointWriter<'_>) -> io::Result<()> {
         let mut record = Vec::new();
         self.base.encode(&mut record);
         record.put_u8(self.has_no_deltas.into());
@@ -112,7 +112,7 @@ impl CaptureStep {
         block.write_image(&mut self.blocks);
     }
 
-    fn write(self, store: &Store, out: &mut CheckpointWriter) -> io::Result<()> {
+    fn write(self, store: &Store, out: &mut CheckpointWriter<'_>) -> io::Result<()> {
         out.append(RecordKind::Blocks, &self.blocks)?;
         out.append(RecordKind::Filters, &self.filters)?;
         self.large.into_iter().try_for_each(|large| large.write(store, out))
@@ -130,7 +130,7 @@ struct VnodeCapture<'a> {
 pub(crate) fn save_vnode(
     (store, log): (&Store, &Log),
     vnode: VnodeId,
-    out: &mut CheckpointWriter,
+    out: &mut CheckpointWriter<'_>,
 ) -> io::Result<SavedVnode> {
     let mut capture = VnodeCapture { store, vnode, index: IndexEncoder::default() };
     let (mut begin, mut resident) = (Vec::new(), 0);
@@ -147,7 +147,7 @@ pub(crate) fn save_vnode(
 }
 
 impl VnodeCapture<'_> {
-    fn save_blocks(&self, resident: usize, out: &mut CheckpointWriter) -> io::Result<()> {
+    fn save_blocks(&self, resident: usize, out: &mut CheckpointWriter<'_>) -> io::Result<()> {
         let store = self.store;
         let width = (TAGS * KEYS_PER_STEP.get() / resident.max(1)).clamp(1, TAGS);
         for first in (0..TAGS).step_by(width) {
@@ -169,7 +169,7 @@ impl VnodeCapture<'_> {
         Ok(())
     }
 
-    fn save_filters(&mut self, out: &mut CheckpointWriter) -> io::Result<()> {
+    fn save_filters(&mut self, out: &mut CheckpointWriter<'_>) -> io::Result<()> {
         let mut next = Some(0);
         while let Some(from) = next {
             let (mut filters, ranges) = (Vec::new(), (from, RANGES_PER_STEP.get()));
@@ -181,7 +181,7 @@ impl VnodeCapture<'_> {
         Ok(())
     }
 
-    fn finish(mut self, log: &Log, out: &mut CheckpointWriter) -> io::Result<SavedVnode> {
+    fn finish(mut self, log: &Log, out: &mut CheckpointWriter<'_>) -> io::Result<SavedVnode> {
         let (store, mut step) = (self.store, CaptureStep::default());
         // A state in parts must be wholly before the position, or wholly after it.
         let no_unfinished_state = store.lock_off_lock_states();

@@ -14,19 +14,24 @@ use crate::store::gc_watermark::whole_expiry;
 use crate::store::vnode_read::{is_alive, state_digest};
 use crate::store::{Store, VnodeState};
 
-/// Each key's state digest, and whether it may have been dropped without a frame. Also checks the
+/// Each key's digest, and whether it may have been dropped without a frame. Also checks the
 /// vnode's counters and its Merkle tree against its keys.
 fn scan(store: &Store, vnode: VnodeId) -> BTreeMap<Vec<u8>, (Digest, bool)> {
-    let (seed, watermark) = (store.seed(), store.watermark(vnode).common());
+    let (seed, watermark) = (store.seed(), store.watermark(vnode));
+    let is_exact = store.state(vnode).is_only_replica;
     let (mut states, mut sum) = (BTreeMap::new(), VnodeState::default());
     let visit = |block: &Block| {
         let (key, hash) = (block.key(), seed.hash_key(block.key()));
         let is_droppable = !is_alive(&block.encoding())
             || flush_marker_scope(key).is_some()
-            || whole_expiry(block).is_some_and(|end| Hlc::at(end) <= watermark);
-        let twice = states.insert(key.to_vec(), (state_digest(seed, hash, block), is_droppable));
+            || whole_expiry(block).is_some_and(|end| Hlc::at(end) <= watermark.common());
+        let stats = BlockStats::of(seed, hash, block);
+        // A merge folds the causal history below the watermark, and a replay does not.
+        let digest = if is_exact { state_digest(seed, hash, block) } else { stats.digest };
+
+        let twice = states.insert(key.to_vec(), (digest, is_droppable));
         assert!(twice.is_none(), "{vnode:?} has {} twice", key.escape_ascii());
-        sum.reaccount(hash, &BlockStats::NONE, &BlockStats::of(seed, hash, block), UnixMs(0));
+        sum.reaccount(hash, &BlockStats::NONE, &stats, UnixMs(0));
     };
     store.read(vnode, UnixMs(0), |keys| keys.table.visit_blocks(|_| true, visit));
     sum.key_count = states.len();

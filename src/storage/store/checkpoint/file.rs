@@ -14,6 +14,7 @@ use std::sync::Arc;
 use kvorum_base::threshold::Threshold;
 use kvorum_base::wire::{Cursor, WireWrite};
 
+use crate::log::Log;
 use crate::log::disk::DiskFile;
 
 /// Its name in the directory of the log.
@@ -76,7 +77,9 @@ fn continue_checksum(before: u32, head: &[u8], payload: &[u8]) -> u32 {
 }
 
 /// Writes a checkpoint.
-pub(crate) struct CheckpointWriter {
+pub(crate) struct CheckpointWriter<'a> {
+    /// The log whose space it must leave alone.
+    log: &'a Log,
     file: Arc<dyn DiskFile>,
     buffer: Vec<u8>,
     written: u64,
@@ -84,10 +87,10 @@ pub(crate) struct CheckpointWriter {
     checksum: u32,
 }
 
-impl CheckpointWriter {
-    pub(crate) fn new(file: Arc<dyn DiskFile>) -> io::Result<CheckpointWriter> {
+impl<'a> CheckpointWriter<'a> {
+    pub(crate) fn new(file: Arc<dyn DiskFile>, log: &'a Log) -> io::Result<Self> {
         let buffer = Vec::new();
-        let mut writer = CheckpointWriter { file, buffer, written: 0, synced: 0, checksum: 0 };
+        let mut writer = CheckpointWriter { log, file, buffer, written: 0, synced: 0, checksum: 0 };
         writer.append(RecordKind::Format, &format_payload())?;
         Ok(writer)
     }
@@ -122,6 +125,9 @@ impl CheckpointWriter {
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.log.lacks_space() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         self.file.write_at(self.written, bytes)?;
         self.written += bytes.len() as u64;
         if self.written - self.synced >= SYNC_SIZE {

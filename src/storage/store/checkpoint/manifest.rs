@@ -16,7 +16,7 @@ use crate::log::position::LogPosition;
 use crate::store::Store;
 use crate::store::page_file::retention::PageStamp;
 
-/// Bytes that identify a log. Frames have timestamps, so logs that have diverged differ there.
+/// Bytes that identify a log. They end with a frame that is unique.
 const FINGERPRINT_SIZE: u32 = 4 << 10;
 
 /// The part of a lane that a checkpoint relies on.

@@ -45,6 +45,8 @@ pub struct CheckpointState {
     pub(crate) was_restored: AtomicBool,
     pub(crate) written: AtomicU64,
     lacks_space: AtomicBool,
+    /// The estimated size of the checkpoint for which the disk was last found to have space.
+    pub(crate) approved_size: AtomicU64,
 }
 
 impl CheckpointState {
@@ -63,11 +65,7 @@ impl CheckpointState {
         self.written.load(Relaxed)
     }
 
-    /// Records whether the data needs the space that checkpoints would take.
-    pub fn set_lacks_space(&self, lacks_space: bool) {
-        self.lacks_space.store(lacks_space, Relaxed);
-    }
-
+    /// Whether the data needs the space that checkpoints would take.
     pub(crate) fn lacks_space(&self) -> bool {
         self.lacks_space.load(Relaxed)
     }
@@ -82,9 +80,23 @@ pub fn remove_derived_files(disk: &dyn Disk, log_dir: &Path) {
 }
 
 impl Store {
-    /// Whether it has given up the page file that it took over with a checkpoint.
-    pub fn has_lost_adopted_page(&self) -> bool {
-        self.checkpoint.was_restored() && self.pages.as_ref().is_some_and(|it| !it.can_persist())
+    /// Whether it has started from a checkpoint and given that up, so that another start may do better.
+    pub fn has_abandoned_checkpoint(&self) -> bool {
+        self.checkpoint.was_restored() && self.pages.as_ref().is_some_and(|it| it.is_unlinked())
+    }
+
+    /// Records whether the disk has the [space](Self::checkpoint_space) that checkpoints need now.
+    /// None is written before it has.
+    pub fn set_has_checkpoint_space(&self, has_space: bool) {
+        let is_measured = has_space && self.overflow.keys() > 0;
+        let approved = if is_measured { self.checkpoint_estimate() } else { 0 };
+        self.checkpoint.approved_size.store(approved, Relaxed);
+        self.checkpoint.lacks_space.store(!has_space, Relaxed);
+    }
+
+    /// Whether that answer still holds for a checkpoint of the present size.
+    pub(crate) fn is_checkpoint_approved(&self) -> bool {
+        self.checkpoint_estimate() / 2 <= self.checkpoint.approved_size.load(Relaxed)
     }
 
     /// About the size that a checkpoint would have now.

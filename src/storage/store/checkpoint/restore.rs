@@ -46,6 +46,10 @@ pub(crate) fn restore_vnode(
             let (kind, payload) = reader.next_record()?;
             let applied = restore.apply(kind, Cursor::new(payload));
             applied.map_err(|why| io::Error::other(format!("invalid record: {why}")))?;
+            // Large collections would stay in memory.
+            if restore.pages.file.has_failed_write() {
+                return Err(io::Error::other("the page file cannot be written"));
+            }
             if kind == RecordKind::State {
                 return Ok(());
             }

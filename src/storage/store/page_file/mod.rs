@@ -134,6 +134,8 @@ pub(crate) struct PageFile {
     /// Whether a later store has taken over the directory, so that this one may only read.
     is_superseded: AtomicBool,
     is_unlinked: AtomicBool,
+    /// Whether it is given up, even if its name could not be removed.
+    is_abandoned: AtomicBool,
     /// Bytes of the chunks of collections.
     chunk_bytes: AtomicU64,
     cached_bytes: AtomicUsize,
@@ -182,6 +184,7 @@ impl PageFile {
             retained: Mutex::default(),
             is_superseded: AtomicBool::new(false),
             is_unlinked: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
             chunk_bytes: AtomicU64::new(0),
             cached_bytes: AtomicUsize::new(0),
             load_quota: LoadQuota::default(),
@@ -271,10 +274,14 @@ impl PageFile {
 
     /// Lets the file end with this process, so that no start uses a checkpoint of it.
     pub(crate) fn unlink(&self) {
-        if self.file.get().is_some() && !self.is_unlinked.swap(true, Ordering::Relaxed) {
-            // If it stays, the next start removes it, or meets the same fault.
-            let _ = self.disk.remove(&self.path);
+        if self.file.get().is_some() && !self.is_abandoned.swap(true, Ordering::Relaxed) {
+            let removed = remove_if_exists(&*self.disk, &self.path);
+            self.is_unlinked.store(removed.is_ok(), Ordering::Relaxed);
         }
+    }
+
+    pub(super) fn is_unlinked(&self) -> bool {
+        self.is_unlinked.load(Ordering::Relaxed)
     }
 
     /// Has the process start again, as after a crash. The work that needs the page keeps its locks

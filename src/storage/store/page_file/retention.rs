@@ -146,7 +146,7 @@ impl PageFile {
 
     /// Whether a start could find the file as it is.
     pub(crate) fn can_persist(&self) -> bool {
-        self.writable_file().is_some() && !self.is_unlinked.load(Ordering::Relaxed)
+        self.writable_file().is_some() && !self.is_abandoned.load(Ordering::Relaxed)
     }
 
     /// Whether a checkpoint of it may be on the disk.
