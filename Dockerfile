@@ -7,7 +7,7 @@
 #
 # For a three-node cluster, see compose.yaml.
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 
 # jemalloc is built from C with make; BLAKE3 has parts in C and assembly. Python collects the
 # licence notices.

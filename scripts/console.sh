@@ -12,8 +12,7 @@ source scripts/stages.sh
 missing=()
 have() { command -v "$1" >/dev/null || missing+=("${@:2}"); }
 have "${CHROMIUM:-chromium}" chromium fonts-inter
-have node nodejs
-have npm npm
+require_node
 apt_install "${missing[@]}"
 npm ci --prefix tests/console --silent --no-audit --no-fund
 

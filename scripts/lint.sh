@@ -44,7 +44,7 @@ lint_python() {
 }
 
 lint_javascript() {
-  command -v npm >/dev/null || apt_install nodejs npm
+  require_node
   local js_tools=scripts/lint-js/node_modules
   if ! cmp -s scripts/lint-js/package-lock.json "$js_tools/installed.json"; then
     npm ci --prefix scripts/lint-js --silent --no-audit --no-fund

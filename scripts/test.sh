@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every test there is, from a bare Debian or Ubuntu with cargo to the last assertion: installs what
+# Every test there is, from a bare Debian or Ubuntu with cargo and Node.js: installs what else
 # is missing, asks Redis whether the blessed transcripts are right, and then plays real clients
 # beside cargo's tests, whose closing lines end the output. Before those it prints the slowest tests
 # and the time of each stage.
@@ -12,6 +12,7 @@ source scripts/stages.sh
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL-0}
 
 command -v cargo >/dev/null || { echo "test.sh: cargo is missing (https://rustup.rs)" >&2; exit 1; }
+require_node
 
 missing=()
 have() { command -v "$1" >/dev/null || missing+=("${@:2}"); }
@@ -21,8 +22,6 @@ have openssl openssl
 PATH=$PATH:/usr/sbin have ip iproute2
 PATH=$PATH:/usr/sbin have haproxy haproxy
 have python3 python3
-have node nodejs
-have npm npm
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 apt_install "${missing[@]}"
 

@@ -79,11 +79,11 @@ pub struct OwnProgress {
     /// Its writes up to here are in the streams; zero if it cannot tell.
     pub sent: Hlc,
     /// The replicas that the streams alone keep up to date.
-    pub in_step: SmallVec<[NodeId; 4]>,
+    pub in_step: SmallVec<NodeId, 4>,
     /// The replicas whose deletes this one may have missed. It does not count for their writes.
-    pub lacks_deletes_of: SmallVec<[NodeId; 4]>,
+    pub lacks_deletes_of: SmallVec<NodeId, 4>,
     /// The replicas in step in other regions. They are sent the report, but are in no write quorum.
-    pub remote_in_step: SmallVec<[NodeId; 4]>,
+    pub remote_in_step: SmallVec<NodeId, 4>,
     /// How many other replicas form a write quorum with this one.
     pub others_needed: usize,
 }
@@ -98,7 +98,7 @@ struct LinkReports {
 }
 
 /// A map of a few entries. Every vnode is visited ten times a second, on a serving thread.
-type FewEntries<K, V> = SmallVec<[(K, V); 2]>;
+type FewEntries<K, V> = SmallVec<(K, V), 2>;
 
 fn entry_of<K: PartialEq, V: Default>(entries: &mut FewEntries<K, V>, key: K) -> &mut V {
     let index = entries.iter().position(|(other, _)| *other == key).unwrap_or_else(|| {
@@ -151,7 +151,7 @@ impl AuthorProgress {
             let OwnProgress { vnode, sent, in_step, remote_in_step, others_needed, .. } = own;
             let VnodeReports { links, known } = self.reports_of(vnode);
             let received_by = |&peer| Some(entry_of(links, peer).confirmed?.received);
-            let mut copies: SmallVec<[Hlc; 5]> =
+            let mut copies: SmallVec<Hlc, 5> =
                 in_step.iter().filter_map(received_by).chain([sent]).collect();
             copies.sort_unstable_by(|a, b| b.cmp(a));
             let known = entry_of(known, actor);

@@ -99,7 +99,7 @@ enum ExchangeStatus {
 
 #[derive(Clone, Debug)]
 struct VnodeRecovery {
-    others: SmallVec<[(NodeId, ExchangeStatus); 4]>,
+    others: SmallVec<(NodeId, ExchangeStatus), 4>,
     /// How many of them, from the first, are in this node's quorums.
     local: usize,
     quorums: RecoveryQuorums,

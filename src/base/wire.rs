@@ -106,12 +106,9 @@ pub fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]]) {
     pieces.iter().for_each(|piece| out.extend_from_slice(piece));
 }
 
-impl<const N: usize> WireWrite for SmallVec<[u8; N]>
-where
-    [u8; N]: smallvec::Array<Item = u8>,
-{
+impl<const N: usize> WireWrite for SmallVec<u8, N> {
     fn put(&mut self, bytes: &[u8]) {
-        self.extend_from_slice(bytes);
+        self.extend_from_slice_copy(bytes);
     }
 
     fn put_u8(&mut self, value: u8) {

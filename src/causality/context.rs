@@ -50,7 +50,7 @@ pub struct CountedDot {
 }
 
 /// For each actor, the write to a key up to which all are known.
-pub type VersionVector = SmallVec<[Dot; 2]>;
+pub type VersionVector = SmallVec<Dot, 2>;
 
 /// The causal (happens-before) relation between two contexts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,7 +81,7 @@ struct OutOfOrderRun {
 #[derive(Clone, Debug, Default)]
 pub struct CausalContext {
     /// The version vector: for each actor, the write up to which all are known. Sorted by actor.
-    vector: SmallVec<[CountedDot; 1]>,
+    vector: SmallVec<CountedDot, 1>,
     /// Single dots above the vector; sorted by dot.
     cloud: Vec<CountedDot>,
     /// The writes that it covers are known too.
@@ -108,7 +108,7 @@ impl CausalContext {
     /// A context that covers all writes of `dot`'s actor up to `dot`.
     pub fn up_to(dot: Dot, n: u32) -> CausalContext {
         CausalContext {
-            vector: SmallVec::from_buf([CountedDot { dot, n }]),
+            vector: SmallVec::inline([CountedDot { dot, n }]),
             ..CausalContext::default()
         }
     }
@@ -230,7 +230,7 @@ impl CausalContext {
     pub fn collect_below(&mut self, watermark: &Watermark, last_live: impl Fn(Dot) -> Option<Dot>) {
         self.compact_cloud_below(watermark, Hlc::ZERO);
         self.out_of_order.clear();
-        self.vector.retain(|mark| {
+        self.vector.retain_mut(|mark| {
             if !watermark.covers(mark.dot) {
                 return true;
             }

@@ -68,7 +68,7 @@ pub enum DeathVote {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CoordinatorHandover {
     /// Peers that may still be coordinating.
-    pending: SmallVec<[MemberIndex; 4]>,
+    pending: SmallVec<MemberIndex, 4>,
     deadline: MonotonicMs,
 }
 
@@ -119,10 +119,10 @@ pub struct Failover {
     /// Deadline for catching up from them on writes that this node missed.
     catch_up_deadline: Option<MonotonicMs>,
     /// Peers that are no longer awaited but have not fenced the failed node.
-    unfenced: SmallVec<[MemberIndex; 4]>,
+    unfenced: SmallVec<MemberIndex, 4>,
     is_fence_skipped: bool,
     /// Peers that asked for a vote while this node's link to the failed node was still closing.
-    requesters: SmallVec<[MemberIndex; 4]>,
+    requesters: SmallVec<MemberIndex, 4>,
     /// How many entries repairs had brought this node at the last check.
     repaired: u64,
 }
@@ -175,7 +175,7 @@ impl Failover {
     }
 
     /// Takes the peers that await a response, once nothing more can arrive from the failed node.
-    pub fn take_requesters(&mut self) -> SmallVec<[MemberIndex; 4]> {
+    pub fn take_requesters(&mut self) -> SmallVec<MemberIndex, 4> {
         std::mem::take(&mut self.requesters)
     }
 
@@ -211,7 +211,7 @@ impl Failover {
 
     /// Goes on to the catch-up without the followers that have not responded in time.
     pub fn on_tick(&mut self, now: MonotonicMs) {
-        let overdue = SmallVec::<[MemberIndex; 4]>::from_slice(self.followers.overdue(now));
+        let overdue = SmallVec::<MemberIndex, 4>::from(self.followers.overdue(now));
         overdue.into_iter().for_each(|peer| self.stop_waiting_for(peer));
     }
 

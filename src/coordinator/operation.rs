@@ -37,7 +37,7 @@ use super::write::{QuorumWrite, RunOutcome};
 const RECHECKS_MAX: u8 = 3;
 
 /// The snapshot of each key of an operation. Most operations have one key.
-pub type KeySnapshots = SmallVec<[ObservedEntry; 2]>;
+pub type KeySnapshots = SmallVec<ObservedEntry, 2>;
 
 /// A request to one peer about one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -152,9 +152,9 @@ enum DeferredEvent {
 pub struct QuorumOperation {
     machine: OperationMachine,
     snapshots: KeySnapshots,
-    responses: SmallVec<[(NodeId, PeerResponses); 4]>,
+    responses: SmallVec<(NodeId, PeerResponses), 4>,
     /// The peers that are fallback replicas.
-    fallbacks: SmallVec<[NodeId; 2]>,
+    fallbacks: SmallVec<NodeId, 2>,
     deferred: Option<DeferredEvent>,
 }
 
@@ -169,9 +169,9 @@ impl QuorumOperation {
         seen: KeySnapshots,
         out: &mut Vec<Effect>,
     ) -> QuorumOperation {
-        let fallbacks: SmallVec<[NodeId; 2]> = plan.fallbacks.iter().map(|one| one.node).collect();
-        let mut peers: SmallVec<[NodeId; 8]> = SmallVec::from_slice(others);
-        peers.extend_from_slice(&fallbacks);
+        let fallbacks: SmallVec<NodeId, 2> = plan.fallbacks.iter().map(|one| one.node).collect();
+        let mut peers: SmallVec<NodeId, 8> = SmallVec::from(others);
+        peers.extend_from_slice_copy(&fallbacks);
         let mut effects = quorum_round::RoundEffects::new();
         let machine = match writes {
             true => OperationMachine::Write(QuorumWrite::start(
@@ -200,7 +200,7 @@ impl QuorumOperation {
 
     fn with_machine(
         machine: OperationMachine,
-        fallbacks: SmallVec<[NodeId; 2]>,
+        fallbacks: SmallVec<NodeId, 2>,
         snapshots: KeySnapshots,
         effects: quorum_round::RoundEffects,
         out: &mut Vec<Effect>,
@@ -311,7 +311,7 @@ impl QuorumOperation {
 
     /// The running command modifies a moving vnode: `needed` of `others` must store the mutation
     /// too.
-    pub fn require_joint(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
+    pub fn require_joint(&mut self, others: SmallVec<NodeId, 8>, needed: u8) {
         self.machine.require_joint(others, needed);
     }
 

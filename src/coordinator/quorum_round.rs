@@ -77,7 +77,7 @@ pub enum Effect {
 }
 
 /// The effects of one event, usually few.
-pub type RoundEffects = SmallVec<[Effect; 4]>;
+pub type RoundEffects = SmallVec<Effect, 4>;
 
 /// Why an operation failed, and whether it had any effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -135,7 +135,7 @@ enum ReplicaState {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct JointQuorum {
     /// The quorum-eligible replicas of the other list, excluding the coordinator.
-    pub nodes: SmallVec<[NodeId; 8]>,
+    pub nodes: SmallVec<NodeId, 8>,
     /// How many of them must store the result.
     pub required: u8,
 }
@@ -155,7 +155,7 @@ struct RoundPeer {
 /// The state of one quorum round. The coordinator always counts as one response and one copy.
 #[derive(Clone, Debug)]
 pub(super) struct QuorumRound {
-    peers: SmallVec<[RoundPeer; 4]>,
+    peers: SmallVec<RoundPeer, 4>,
     revision: Revision,
     answers_needed: u8,
     copies_needed: u8,

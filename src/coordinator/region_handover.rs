@@ -88,11 +88,11 @@ pub struct VnodeSituation {
     /// How the regions share it.
     pub access: RegionAccess,
     /// The regions that store it, the preferred one first.
-    pub regions: SmallVec<[u8; 8]>,
+    pub regions: SmallVec<u8, 8>,
     /// Whether its quorums span those regions, as at level `quorum`.
     pub has_global_quorums: bool,
     /// Its replicas in this node's region.
-    pub local_replicas: SmallVec<[NodeId; 8]>,
+    pub local_replicas: SmallVec<NodeId, 8>,
     /// Whether this node has or gets a copy, in a region that stays.
     pub is_keeper: bool,
     /// Whether this node reaches too few live nodes to acknowledge a write.
@@ -186,7 +186,7 @@ struct VnodeHandover {
     standing: VnodeStanding,
     route: RegionRoute,
     /// The ids of the attempts that it waits for.
-    attempts: SmallVec<[u64; 2]>,
+    attempts: SmallVec<u64, 2>,
     /// The duration of the last round of pre-copy.
     round_ms: Option<u64>,
     /// Since when both this node and another region serve it.
@@ -215,7 +215,7 @@ struct Contest<'a> {
     view: &'a RegionView<'a>,
     own: &'a VnodeSituation,
     has_written: bool,
-    peers: SmallVec<[PeerStanding<'a>; 16]>,
+    peers: SmallVec<PeerStanding<'a>, 16>,
 }
 
 impl<'a> Contest<'a> {

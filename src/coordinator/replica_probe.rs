@@ -13,8 +13,8 @@ use super::quorum_round::{Effect, RoundEffects};
 #[derive(Debug)]
 pub(crate) struct ReplicaProbe {
     /// Replicas that have not responded.
-    waiting: SmallVec<[NodeId; 8]>,
-    matching: SmallVec<[NodeId; 8]>,
+    waiting: SmallVec<NodeId, 8>,
+    matching: SmallVec<NodeId, 8>,
     done: bool,
 }
 

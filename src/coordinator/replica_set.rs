@@ -17,7 +17,7 @@ use kvorum_ring::topology::main_ring::is_same_set;
 use kvorum_ring::topology::{MigrationStage, Placement, Topology};
 
 /// The member indexes of one vnode's replicas, in preference order.
-pub type ReplicaList = SmallVec<[MemberIndex; 8]>;
+pub type ReplicaList = SmallVec<MemberIndex, 8>;
 
 /// Which regions coordinate a vnode.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -273,8 +273,8 @@ impl RoutingTable {
 
     /// The same, sorted by node id. Where nodes exchange short member numbers, those are positions
     /// in this list.
-    pub fn members_by_id(&self) -> SmallVec<[MemberIndex; 8]> {
-        let mut ranked: SmallVec<[MemberIndex; 8]> = self.all_members().collect();
+    pub fn members_by_id(&self) -> SmallVec<MemberIndex, 8> {
+        let mut ranked: SmallVec<MemberIndex, 8> = self.all_members().collect();
         ranked.sort_unstable_by_key(|&peer| self.node(peer));
         ranked
     }
@@ -511,7 +511,7 @@ impl RoutingTable {
     }
 
     /// The other nodes that can currently act as fallback replicas for a vnode, in order.
-    pub fn fallbacks(&self, vnode: VnodeId) -> SmallVec<[NodeId; 8]> {
+    pub fn fallbacks(&self, vnode: VnodeId) -> SmallVec<NodeId, 8> {
         let fits = |&&peer: &&MemberIndex| {
             peer != self.me
                 && self.reachability(peer).is_quorum_eligible()
@@ -522,7 +522,7 @@ impl RoutingTable {
     }
 
     /// The reachability of each replica of a vnode, in preference order.
-    pub fn reachabilities(&self, vnode: VnodeId) -> SmallVec<[Reachability; 8]> {
+    pub fn reachabilities(&self, vnode: VnodeId) -> SmallVec<Reachability, 8> {
         self.replicas(vnode).iter().map(|&peer| self.reachability(peer)).collect()
     }
 
@@ -601,7 +601,7 @@ impl RoutingTable {
         replica_set: &ReplicaSet,
         w: u8,
         contract_w: u8,
-    ) -> (SmallVec<[NodeId; 8]>, u8) {
+    ) -> (SmallVec<NodeId, 8>, u8) {
         if replica_set.joint == 0 {
             return (SmallVec::new(), 0);
         }
@@ -733,7 +733,7 @@ impl RoutingTable {
     }
 
     fn pick_among(&self, order: &[MemberIndex]) -> Option<MemberIndex> {
-        let reachabilities: SmallVec<[Reachability; 8]> =
+        let reachabilities: SmallVec<Reachability, 8> =
             order.iter().map(|&peer| self.reachability(peer)).collect();
         reachability::pick_coordinator(&reachabilities).map(|position| order[position])
     }
@@ -782,7 +782,7 @@ impl RoutingTable {
 
     /// The other quorum-eligible replicas, in the order in which to contact them. Slow replicas
     /// come last.
-    pub fn other_replicas(&self, vnode: VnodeId) -> SmallVec<[NodeId; 8]> {
+    pub fn other_replicas(&self, vnode: VnodeId) -> SmallVec<NodeId, 8> {
         self.other_replica_indexes(vnode).iter().map(|&peer| self.node(peer)).collect()
     }
 

@@ -33,7 +33,7 @@ pub struct Fallback {
 }
 
 /// The fallback replicas of one write.
-pub type Fallbacks = SmallVec<[Fallback; 2]>;
+pub type Fallbacks = SmallVec<Fallback, 2>;
 
 /// What a request needs from other nodes.
 #[derive(Clone, Debug)]

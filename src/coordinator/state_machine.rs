@@ -138,7 +138,7 @@ impl OperationMachine {
     }
 
     /// The vnode of the running command is moving: see [`QuorumWrite::joint_quorum`].
-    pub(super) fn require_joint(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
+    pub(super) fn require_joint(&mut self, others: SmallVec<NodeId, 8>, needed: u8) {
         if let OperationMachine::Write(write) = self {
             write.joint_quorum(others, needed);
         }

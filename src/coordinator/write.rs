@@ -69,7 +69,7 @@ pub struct QuorumWrite {
     has_quorum: bool,
     /// For a moving vnode: the nodes of the other list that may still acknowledge, and how many
     /// must.
-    joint_quorum: (SmallVec<[NodeId; 8]>, u8),
+    joint_quorum: (SmallVec<NodeId, 8>, u8),
     /// The same for the state that the command saw, if it changes nothing.
     joint_read: JointQuorum,
 }
@@ -101,7 +101,7 @@ impl QuorumWrite {
 
     /// The command runs while its vnode is moving: `needed` of `others` must store the mutation
     /// too.
-    pub(crate) fn joint_quorum(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
+    pub(crate) fn joint_quorum(&mut self, others: SmallVec<NodeId, 8>, needed: u8) {
         self.joint_quorum = (others, needed);
     }
 

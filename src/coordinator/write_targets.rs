@@ -27,7 +27,7 @@ pub struct WriteTargets {
     /// The version of the routes, the address of the replica set and W, for which they hold.
     holds_for: Option<(u64, usize, u8)>,
     /// Every other replica, and the fallback replicas.
-    pub all: SmallVec<[WriteTarget; 4]>,
+    pub all: SmallVec<WriteTarget, 4>,
     /// The quorum-eligible ones, as a bitmap of replica indexes.
     pub candidates: u16,
 }
@@ -37,7 +37,7 @@ const SETS_MAX: usize = 6;
 
 /// The targets of a batch's recent writes.
 #[derive(Debug, Default)]
-pub struct WriteTargetCache(SmallVec<[WriteTargets; 1]>);
+pub struct WriteTargetCache(SmallVec<WriteTargets, 1>);
 
 impl WriteTargetCache {
     /// Forgets them. A batch begins so, because a peer turns slow without a new version of the routes.

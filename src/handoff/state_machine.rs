@@ -140,11 +140,11 @@ struct HintTotals {
 /// The hints of one vnode.
 #[derive(Debug, Default)]
 struct VnodeHints {
-    replicas: SmallVec<[NodeId; 4]>,
+    replicas: SmallVec<NodeId, 4>,
     stored: HintTotals,
     last_write: Hlc,
     /// What each replica has acknowledged, by position.
-    acked_totals: SmallVec<[HintTotals; 4]>,
+    acked_totals: SmallVec<HintTotals, 4>,
     progress: BTreeMap<u64, HintProgress>,
     /// The next tag to scan; `None` between scans.
     scan_cursor: Option<u16>,
@@ -270,7 +270,7 @@ struct ScannedPage {
     /// Deleted hints are `None`.
     hints: Vec<Option<HintInfo>>,
     /// The next index for each replica position, plus one more for deletion.
-    next: SmallVec<[usize; 5]>,
+    next: SmallVec<usize, 5>,
     /// When the page last produced an effect.
     progress_at: MonotonicMs,
 }
@@ -423,7 +423,7 @@ impl HintedHandoff {
                 _ => {}
             }
         }
-        let next = SmallVec::from_elem(0, hints.replicas.len() + 1);
+        let next = std::iter::repeat_n(0, hints.replicas.len() + 1).collect();
         let scanned = scanned.iter().copied().map(Some).collect();
         self.process_page(
             ScannedPage { vnode, tags, hints: scanned, next, progress_at: now },

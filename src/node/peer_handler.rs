@@ -261,7 +261,7 @@ impl PeerHandler for NodePeerHandler {
         node.executor.begin(&mut reader.batch);
         let _handling = node.busy.begin_handling(index, reader.batch.monotonic);
         let mut numbered = std::iter::from_fn(|| Some((messages.next()?, messages.stream_seq())));
-        let mut ahead: SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]> = SmallVec::new();
+        let mut ahead: SmallVec<(Message<'_>, u64), PREFETCH_WINDOW> = SmallVec::new();
         loop {
             ahead.clear();
             ahead.extend(numbered.by_ref().take(PREFETCH_WINDOW));
@@ -418,7 +418,7 @@ impl Node {
         self: &Arc<Node>,
         reader: &mut LinkReader,
         peer: MemberIndex,
-        messages: &mut SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]>,
+        messages: &mut SmallVec<(Message<'_>, u64), PREFETCH_WINDOW>,
     ) {
         // These need not keep their places, where they would divide the writes.
         messages.retain(|(message, number)| {
@@ -442,7 +442,7 @@ impl Node {
     /// Prefetches the keys of these messages. Most messages carry their key's vnode.
     fn prefetch<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
         let store = &self.engine.store;
-        let mut targets: SmallVec<[(VnodeId, u64); PREFETCH_WINDOW]> = SmallVec::new();
+        let mut targets: SmallVec<(VnodeId, u64), PREFETCH_WINDOW> = SmallVec::new();
         let mut writes = false;
         for message in messages {
             let Some(key) = key_of(message) else { continue };
@@ -562,7 +562,7 @@ impl Node {
                     && !self.engine.is_ignoring_changes()
                     && !self.replication.has_large_records_pending(std::iter::once(peer));
                 match has_all_changes {
-                    true => batch.early_replies.push((peer, id, ReplyBytes::from_slice(reply))),
+                    true => batch.early_replies.push((peer, id, ReplyBytes::from(reply))),
                     false => reader.must_ack = true,
                 }
             }

@@ -19,7 +19,7 @@ use super::request::Executor;
 /// The rest of a longer report is ignored.
 const REPORTED_MAX: usize = 16 << 10;
 
-type Evictors = SmallVec<[MemberIndex; 4]>;
+type Evictors = SmallVec<MemberIndex, 4>;
 
 /// Sends the reports of one node.
 #[derive(Debug, Default)]

@@ -58,7 +58,7 @@ pub const CHUNK_SIZE: usize = 64 << 10;
 pub(crate) const RESUME_WINDOW_BYTES: usize = 512 << 10;
 
 /// The buffers that the writer gets at a time.
-pub type SendBuffers = SmallVec<[Bytes; 4]>;
+pub type SendBuffers = SmallVec<Bytes, 4>;
 
 /// Limits on the backlog for a peer that does not acknowledge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -14,7 +14,7 @@
 use smallvec::SmallVec;
 
 /// Sequence numbers of changes that are not logged yet, although later ones are.
-pub type PendingSeqs = SmallVec<[u64; 2]>;
+pub type PendingSeqs = SmallVec<u64, 2>;
 
 /// A large change that is merged in the background.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -163,7 +163,7 @@ impl StreamReceiver {
 
 #[cfg(test)]
 mod tests {
-    use smallvec::smallvec;
+    use smallvec::SmallVec;
 
     use super::*;
 
@@ -172,7 +172,7 @@ mod tests {
         let mut incoming = StreamReceiver::default();
         let waiting = [incoming.defer(2), incoming.hold(4)];
         incoming.on_logged(9);
-        assert_eq!(incoming.ack(), (3, PendingSeqs::from_slice(&[2])));
+        assert_eq!(incoming.ack(), (3, PendingSeqs::from(&[2])));
         assert!(incoming.on_pending_logged(&waiting));
         assert_eq!(incoming.ack(), (9, PendingSeqs::new()));
     }
@@ -196,12 +196,15 @@ mod tests {
         let mut incoming = incoming(3);
         let (four, seven) = (apart(&mut incoming, 4), apart(&mut incoming, 7));
         assert!(!incoming.on_logged(9));
-        assert_eq!(incoming.ack(), (9, smallvec![4, 7]));
+        assert_eq!(incoming.ack(), (9, SmallVec::inline([4, 7])));
         assert_eq!(incoming.resume_position(), (RUN, 3));
         assert!(incoming.end_merge(four, true));
-        assert_eq!((incoming.ack(), incoming.resume_position()), ((9, smallvec![7]), (RUN, 6)));
+        assert_eq!(
+            (incoming.ack(), incoming.resume_position()),
+            ((9, SmallVec::inline([7])), (RUN, 6))
+        );
         assert!(incoming.end_merge(seven, true));
-        assert_eq!((incoming.ack(), incoming.resume_position()), ((9, smallvec![]), (RUN, 9)));
+        assert_eq!((incoming.ack(), incoming.resume_position()), ((9, SmallVec::new()), (RUN, 9)));
         assert!(!incoming.has_pending());
     }
 
@@ -213,7 +216,7 @@ mod tests {
         assert!(!incoming.end_merge(four, true));
         assert_eq!(incoming.resume_position(), (RUN, 3));
         assert!(incoming.on_logged(5));
-        assert_eq!(incoming.ack(), (5, smallvec![]));
+        assert_eq!(incoming.ack(), (5, SmallVec::new()));
         assert!(!incoming.on_logged(6));
     }
 
@@ -228,7 +231,7 @@ mod tests {
         assert!(!incoming.on_resume(3, false));
         assert_eq!(
             incoming.ack(),
-            (3, smallvec![]),
+            (3, SmallVec::new()),
             "a higher acknowledgement would make the peer resend too little"
         );
     }
@@ -245,7 +248,7 @@ mod tests {
         assert!(!incoming.has_pending());
         assert_eq!(incoming.resume_position(), (RUN, 3));
         incoming.on_logged(6);
-        assert_eq!(incoming.ack(), (6, smallvec![]));
+        assert_eq!(incoming.ack(), (6, SmallVec::new()));
     }
 
     #[test]
@@ -257,9 +260,9 @@ mod tests {
         let new = apart(&mut incoming, 4);
         incoming.on_logged(5);
         assert!(!incoming.end_merge(old, true));
-        assert_eq!(incoming.ack(), (5, smallvec![4]));
+        assert_eq!(incoming.ack(), (5, SmallVec::inline([4])));
         assert!(incoming.end_merge(new, true));
-        assert_eq!(incoming.ack(), (5, smallvec![]));
+        assert_eq!(incoming.ack(), (5, SmallVec::new()));
     }
 
     /// Exchanges wait while a change is pending, and the peer may never return.

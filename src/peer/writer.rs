@@ -84,7 +84,7 @@ async fn flush(
 ) -> io::Result<()> {
     let mut runs = EnvelopeSplitter::new(frames);
     loop {
-        let group: SmallVec<[&[u8]; ENVELOPES_PER_WRITE]> =
+        let group: SmallVec<&[u8], ENVELOPES_PER_WRITE> =
             runs.by_ref().take(ENVELOPES_PER_WRITE).collect();
         if group.is_empty() {
             counters.frames_out.add(runs.frames);
@@ -99,9 +99,9 @@ async fn write_envelopes(
     runs: &[&[u8]],
     counters: &PeerCounters,
 ) -> io::Result<()> {
-    let headers: SmallVec<[[u8; HEADER_SIZE]; ENVELOPES_PER_WRITE]> =
+    let headers: SmallVec<[u8; HEADER_SIZE], ENVELOPES_PER_WRITE> =
         runs.iter().map(|run| frame::envelope_header(run)).collect();
-    let mut slices: SmallVec<[IoSlice<'_>; 2 * ENVELOPES_PER_WRITE]> = headers
+    let mut slices: SmallVec<IoSlice<'_>, { 2 * ENVELOPES_PER_WRITE }> = headers
         .iter()
         .zip(runs)
         .flat_map(|(header, run)| [IoSlice::new(header), IoSlice::new(run)])

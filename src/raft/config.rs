@@ -60,7 +60,7 @@ impl RaftConfig {
     /// The greatest value that a majority has reached.
     pub fn quorum_value<T: Ord + Copy + Default>(&self, of: impl Fn(NodeId) -> T) -> T {
         let in_half = |half: &BTreeSet<NodeId>| {
-            let mut all: SmallVec<[T; 8]> = half.iter().map(|node| of(*node)).collect();
+            let mut all: SmallVec<T, 8> = half.iter().map(|node| of(*node)).collect();
             all.sort_unstable();
             // The lower median: of five values, the third.
             all.len().checked_sub(1).map_or(T::default(), |last| all[last / 2])

@@ -168,7 +168,7 @@ impl Raft {
             (leader.round, leader.must_broadcast) = (leader.round + 1, true);
         }
         let must_broadcast = std::mem::take(&mut leader.must_broadcast);
-        let followers: SmallVec<[NodeId; 8]> = leader.followers.keys().copied().collect();
+        let followers: SmallVec<NodeId, 8> = leader.followers.keys().copied().collect();
         for node in followers {
             let mut force = must_broadcast;
             while self.send(node, std::mem::take(&mut force), now, out) {}

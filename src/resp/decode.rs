@@ -73,7 +73,7 @@ pub struct ReplyDecoder {
     /// Offset of the first byte of the unfinished reply that has not been scanned.
     position: usize,
     /// The collections that enclose that byte, outermost first.
-    open: SmallVec<[OpenCollection; 8]>,
+    open: SmallVec<OpenCollection, 8>,
 }
 
 impl ReplyDecoder {

@@ -13,7 +13,7 @@ use std::fmt::Write;
 use smallvec::SmallVec;
 
 /// The text of a double. It always fits the inline capacity.
-pub type DoubleText = SmallVec<[u8; 32]>;
+pub type DoubleText = SmallVec<u8, 32>;
 
 /// Above this magnitude Redis no longer prints a whole number as an integer.
 const INTEGER_MAX: f64 = (i64::MAX / 2) as f64;
@@ -21,16 +21,16 @@ const INTEGER_MAX: f64 = (i64::MAX / 2) as f64;
 /// Formats `number`.
 pub fn format(number: f64) -> DoubleText {
     if number.is_nan() {
-        return DoubleText::from_slice(b"nan");
+        return DoubleText::from(b"nan");
     }
     if number.is_infinite() {
-        return DoubleText::from_slice(if number > 0.0 { b"inf" } else { b"-inf" });
+        return DoubleText::from(if number > 0.0 { &b"inf"[..] } else { b"-inf" });
     }
     if number == 0.0 {
-        return DoubleText::from_slice(if number.is_sign_negative() { b"-0" } else { b"0" });
+        return DoubleText::from(if number.is_sign_negative() { &b"-0"[..] } else { b"0" });
     }
     if number.abs() <= INTEGER_MAX && number.fract() == 0.0 {
-        return DoubleText::from_slice(itoa::Buffer::new().format(number as i64).as_bytes());
+        return DoubleText::from(itoa::Buffer::new().format(number as i64).as_bytes());
     }
     format_non_integer(number)
 }
@@ -46,7 +46,7 @@ fn format_non_integer(number: f64) -> DoubleText {
         text.push(b'-');
     }
     if shift >= 0 && exponent < count + 7 {
-        text.extend_from_slice(&digits);
+        text.extend_from_slice_copy(&digits);
         text.resize(text.len() + shift as usize, b'0');
     } else if shift < 0 && (shift > -7 || exponent.abs() < 4) {
         write_fixed(&mut text, &digits, count + shift);
@@ -61,13 +61,13 @@ fn format_non_integer(number: f64) -> DoubleText {
 fn write_fixed(text: &mut DoubleText, digits: &[u8], whole: i32) {
     if whole > 0 {
         let (front, back) = digits.split_at(whole as usize);
-        text.extend_from_slice(front);
+        text.extend_from_slice_copy(front);
         text.push(b'.');
-        text.extend_from_slice(back);
+        text.extend_from_slice_copy(back);
     } else {
-        text.extend_from_slice(b"0.");
+        text.extend_from_slice_copy(b"0.");
         text.resize(text.len() + -whole as usize, b'0');
-        text.extend_from_slice(digits);
+        text.extend_from_slice_copy(digits);
     }
 }
 
@@ -75,15 +75,15 @@ fn write_scientific(text: &mut DoubleText, digits: &[u8], exponent: i32) {
     text.push(digits[0]);
     if digits.len() > 1 {
         text.push(b'.');
-        text.extend_from_slice(&digits[1..]);
+        text.extend_from_slice_copy(&digits[1..]);
     }
-    text.extend_from_slice(if exponent < 0 { b"e-" } else { b"e+" });
-    text.extend_from_slice(itoa::Buffer::new().format(exponent.abs()).as_bytes());
+    text.extend_from_slice_copy(if exponent < 0 { b"e-" } else { b"e+" });
+    text.extend_from_slice_copy(itoa::Buffer::new().format(exponent.abs()).as_bytes());
 }
 
 /// The shortest digits of a positive double, d.ddd × 10^exponent.
 struct ShortestDigits {
-    digits: SmallVec<[u8; 24]>,
+    digits: SmallVec<u8, 24>,
     exponent: i32,
 }
 
@@ -102,11 +102,11 @@ impl ShortestDigits {
     }
 }
 
-struct DigitBuffer(SmallVec<[u8; 24]>);
+struct DigitBuffer(SmallVec<u8, 24>);
 
 impl Write for DigitBuffer {
     fn write_str(&mut self, part: &str) -> std::fmt::Result {
-        self.0.extend_from_slice(part.as_bytes());
+        self.0.extend_from_slice_copy(part.as_bytes());
         Ok(())
     }
 }

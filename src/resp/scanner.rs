@@ -194,7 +194,7 @@ impl ScannedArgs {
 
     /// The arguments; `buffer` is the one that was scanned.
     #[inline]
-    pub fn slices<'b>(&'b self, buffer: &'b [u8]) -> SmallVec<[&'b [u8]; 8]> {
+    pub fn slices<'b>(&'b self, buffer: &'b [u8]) -> SmallVec<&'b [u8], 8> {
         let mut slices = SmallVec::new();
         self.fill(buffer, &mut slices);
         slices
@@ -203,7 +203,7 @@ impl ScannedArgs {
     /// Appends the arguments to `slices`; `buffer` is the one that was scanned. (Cheaper than
     /// [`slices`](ScannedArgs::slices) on the hot path: the list is not moved.)
     #[inline]
-    pub fn fill<'b>(&'b self, buffer: &'b [u8], slices: &mut SmallVec<[&'b [u8]; 8]>) {
+    pub fn fill<'b>(&'b self, buffer: &'b [u8], slices: &mut SmallVec<&'b [u8], 8>) {
         let source = self.source(buffer);
         slices.reserve(self.ranges.len());
         for &(start, end) in &self.ranges {

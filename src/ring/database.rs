@@ -45,7 +45,7 @@ const TXN_TABLE: &[u8] = b"txns";
 pub const HEADER_SIZE: usize = 6;
 
 /// The name under which a key is stored. Short ones are inline.
-pub type StoredKey = SmallVec<[u8; 48]>;
+pub type StoredKey = SmallVec<u8, 48>;
 
 /// The number of a logical database.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -82,7 +82,7 @@ impl Database {
         let mut stored = StoredKey::new();
         if self != Database::FIRST || split(name).is_some() {
             let [first, second] = tag(slot_of(name));
-            stored.extend_from_slice(&[
+            stored.extend_from_slice_copy(&[
                 HEADER_MAGIC[0],
                 HEADER_MAGIC[1],
                 first,
@@ -91,7 +91,7 @@ impl Database {
                 self.0,
             ]);
         }
-        stored.extend_from_slice(name);
+        stored.extend_from_slice_copy(name);
         stored
     }
 
@@ -102,8 +102,8 @@ impl Database {
         let ([first, second], [low, high]) = (tag(slot_of(name)), vnode.0.to_le_bytes());
         let header =
             [RING_HEADER_MAGIC[0], RING_HEADER_MAGIC[1], first, second, b'}', self.0, low, high];
-        let mut stored = StoredKey::from_slice(&header);
-        stored.extend_from_slice(name);
+        let mut stored = StoredKey::from(&header);
+        stored.extend_from_slice_copy(name);
         stored
     }
 

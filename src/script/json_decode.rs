@@ -175,7 +175,7 @@ fn is_invalid_number(text: &[u8]) -> bool {
     }
 }
 
-type UnescapedBytes = smallvec::SmallVec<[u8; 4]>;
+type UnescapedBytes = smallvec::SmallVec<u8, 4>;
 
 /// Decodes the escape at the front of `text`. Returns its bytes and its length.
 fn escape(text: &[u8]) -> Result<(UnescapedBytes, usize), &'static str> {
@@ -189,7 +189,7 @@ fn escape(text: &[u8]) -> Result<(UnescapedBytes, usize), &'static str> {
         Some(b'u') => return unicode(text).ok_or("invalid unicode escape code"),
         _ => return Err("invalid escape code"),
     };
-    Ok((UnescapedBytes::from_slice(&[byte]), 2))
+    Ok((UnescapedBytes::from(&[byte]), 2))
 }
 
 /// `\uXXXX`, or a surrogate pair.
@@ -211,7 +211,7 @@ fn unicode(text: &[u8]) -> Option<(UnescapedBytes, usize)> {
     };
     let mut buffer = [0; 4];
     let text = char::from_u32(code)?.encode_utf8(&mut buffer);
-    Some((UnescapedBytes::from_slice(text.as_bytes()), taken))
+    Some((UnescapedBytes::from(text.as_bytes()), taken))
 }
 
 /// Where the value on top of the stack is to be stored.

@@ -21,7 +21,7 @@ pub struct FunctionLibraries {
 }
 
 /// A function's name in lower case.
-type FunctionKey = SmallVec<[u8; 32]>;
+type FunctionKey = SmallVec<u8, 32>;
 
 fn function_key(name: &[u8]) -> FunctionKey {
     name.iter().map(u8::to_ascii_lowercase).collect()

@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 use kvorum_resp::double;
 
 /// The text of a number; large enough for `%.17g`.
-pub(crate) type NumberText = SmallVec<[u8; 32]>;
+pub(crate) type NumberText = SmallVec<u8, 32>;
 
 /// The precision with which Lua prints a number.
 pub(crate) const LUA_DIGITS: usize = 14;
@@ -19,17 +19,17 @@ pub(crate) fn format_argument(number: f64) -> NumberText {
 /// What `printf("%.*g", digits, number)` writes; `digits` is at least 1.
 pub(crate) fn format_g(number: f64, digits: usize) -> NumberText {
     if number.is_nan() {
-        return NumberText::from_slice(if number.is_sign_negative() { b"-nan" } else { b"nan" });
+        return NumberText::from(if number.is_sign_negative() { &b"-nan"[..] } else { b"nan" });
     }
     if number.is_infinite() {
-        return NumberText::from_slice(if number > 0.0 { b"inf" } else { b"-inf" });
+        return NumberText::from(if number > 0.0 { &b"inf"[..] } else { b"-inf" });
     }
     if number.fract() == 0.0
         && number.abs() < 1e14
         && digits >= LUA_DIGITS
         && !is_minus_zero(number)
     {
-        return NumberText::from_slice(itoa::Buffer::new().format(number as i64).as_bytes());
+        return NumberText::from(itoa::Buffer::new().format(number as i64).as_bytes());
     }
     let scientific = format!("{number:.*e}", digits - 1);
     let (mantissa, exponent) = scientific.split_once('e').expect("the form has an exponent");
@@ -39,7 +39,7 @@ pub(crate) fn format_g(number: f64, digits: usize) -> NumberText {
     if is_negative {
         text.push(b'-');
     }
-    let all: SmallVec<[u8; 24]> = mantissa.bytes().filter(u8::is_ascii_digit).collect();
+    let all: SmallVec<u8, 24> = mantissa.bytes().filter(u8::is_ascii_digit).collect();
     let end = all.iter().rposition(|&digit| digit != b'0').map_or(1, |last| last + 1);
     let significant = &all[..end];
     if exponent < -4 || exponent >= digits as i32 {
@@ -59,7 +59,7 @@ fn write_scientific(text: &mut NumberText, digits: &[u8], exponent: i32) {
     text.push(digits[0]);
     if digits.len() > 1 {
         text.push(b'.');
-        text.extend_from_slice(&digits[1..]);
+        text.extend_from_slice_copy(&digits[1..]);
     }
     text.push(b'e');
     text.push(if exponent < 0 { b'-' } else { b'+' });
@@ -67,25 +67,25 @@ fn write_scientific(text: &mut NumberText, digits: &[u8], exponent: i32) {
     if magnitude < 10 {
         text.push(b'0');
     }
-    text.extend_from_slice(itoa::Buffer::new().format(magnitude).as_bytes());
+    text.extend_from_slice_copy(itoa::Buffer::new().format(magnitude).as_bytes());
 }
 
 /// Writes `digits` in fixed notation; the first digit has the weight 10^`exponent`.
 fn write_fixed(text: &mut NumberText, digits: &[u8], exponent: i32) {
     if exponent < 0 {
-        text.extend_from_slice(b"0.");
+        text.extend_from_slice_copy(b"0.");
         text.extend(std::iter::repeat_n(b'0', (-exponent - 1) as usize));
-        text.extend_from_slice(digits);
+        text.extend_from_slice_copy(digits);
         return;
     }
     let whole = exponent as usize + 1;
     if digits.len() <= whole {
-        text.extend_from_slice(digits);
+        text.extend_from_slice_copy(digits);
         text.extend(std::iter::repeat_n(b'0', whole - digits.len()));
     } else {
-        text.extend_from_slice(&digits[..whole]);
+        text.extend_from_slice_copy(&digits[..whole]);
         text.push(b'.');
-        text.extend_from_slice(&digits[whole..]);
+        text.extend_from_slice_copy(&digits[whole..]);
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct PatternMatcher<'a> {
     run: &'a RunContext,
     text: &'a [u8],
     pattern: &'a [u8],
-    captures: SmallVec<[Capture; 4]>,
+    captures: SmallVec<Capture, 4>,
     depth: usize,
 }
 
@@ -303,12 +303,12 @@ impl<'a> PatternMatcher<'a> {
     }
 
     /// The captures of a match from `start` to `end`; the whole match if the pattern has none.
-    pub(crate) fn captures(&self, start: usize, end: usize) -> mlua::Result<SmallVec<[Value; 4]>> {
+    pub(crate) fn captures(&self, start: usize, end: usize) -> mlua::Result<SmallVec<Value, 4>> {
         (0..self.captures.len().max(1)).map(|index| self.capture(index, start, end)).collect()
     }
 
     /// The captures, none if the pattern has none.
-    pub(crate) fn explicit_captures(&self) -> mlua::Result<SmallVec<[Value; 4]>> {
+    pub(crate) fn explicit_captures(&self) -> mlua::Result<SmallVec<Value, 4>> {
         (0..self.captures.len()).map(|index| self.capture(index, 0, 0)).collect()
     }
 

@@ -126,10 +126,10 @@ unsafe fn run_command(state: *mut lua_State, run: &RunContext) -> NativeCallResu
     let number = |at| unsafe {
         (ffi::lua_type(state, at) == ffi::LUA_TNUMBER).then(|| ffi::lua_tonumber(state, at))
     };
-    let numbers: SmallVec<[NumberText; 4]> =
+    let numbers: SmallVec<NumberText, 4> =
         (1..=count).filter_map(number).map(format_argument).collect();
     let mut numbers = numbers.iter();
-    let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
+    let mut args: SmallVec<&[u8], 8> = SmallVec::new();
     for at in 1..=count {
         args.push(match unsafe { ffi::lua_type(state, at) } {
             ffi::LUA_TNUMBER => numbers.next().expect("every number has its text"),

@@ -97,25 +97,31 @@ impl KeyWrite {
         let [mut at, mut before, mut count] = [itoa::Buffer::new(); 3];
         let (name, value) = (&self.key.name[..], &self.payload[..]);
         let at = self.key.expire_at.map(|ms| at.format(ms).as_bytes());
-        let (is_string, mut args) = (self.type_name == STRING, SmallVec::<[&[u8]; 10]>::new());
+        let (is_string, mut args) = (self.type_name == STRING, SmallVec::<&[u8], 10>::new());
         match (deadline, self.mode) {
             (Some(_), WriteMode::Append(held)) => {
                 let held = count.format(held).as_bytes();
-                args.extend_from_slice(&[b"KV.RESTOREPART", name, held, value]);
+                args.extend_from_slice_copy(&[b"KV.RESTOREPART", name, held, value]);
             }
-            (Some(_), _) => args.extend_from_slice(&[b"KV.RESTORE", name, value]),
+            (Some(_), _) => args.extend_from_slice_copy(&[b"KV.RESTORE", name, value]),
             (None, mode) if !is_string => {
                 debug_assert!(!matches!(mode, WriteMode::Append(_)), "the caller joins the parts");
-                args.extend_from_slice(&[b"RESTORE", name, at.unwrap_or(b"0"), value, b"ABSTTL"]);
+                args.extend_from_slice_copy(&[
+                    b"RESTORE",
+                    name,
+                    at.unwrap_or(b"0"),
+                    value,
+                    b"ABSTTL",
+                ]);
                 args.extend((mode == WriteMode::Replace).then_some(&b"REPLACE"[..]));
                 return put_request(out, &args);
             }
-            (None, WriteMode::Append(_)) => args.extend_from_slice(&[b"KV.SET", name, value]),
-            (None, _) => args.extend_from_slice(&[b"SET", name, value]),
+            (None, WriteMode::Append(_)) => args.extend_from_slice_copy(&[b"KV.SET", name, value]),
+            (None, _) => args.extend_from_slice_copy(&[b"SET", name, value]),
         }
         args.extend(at.into_iter().flat_map(|at| [&b"PXAT"[..], at]));
         if let Some(deadline) = deadline {
-            args.extend_from_slice(&[b"BEFORE", before.format(deadline.unix_ms).as_bytes()]);
+            args.extend_from_slice_copy(&[b"BEFORE", before.format(deadline.unix_ms).as_bytes()]);
             args.extend(is_string.then_some(&b"RAW"[..]));
         }
         match self.mode {

@@ -59,7 +59,7 @@ const MALFORMED: WireError = WireError::Malformed("element's write");
 
 /// A fragment that changes one element, borrowed from its encoded bytes.
 #[derive(Clone, PartialEq, Debug)]
-pub struct CompactDelta<'a, Marks = SmallVec<[CountedDot; 2]>, Name = SmallVec<[u8; 32]>> {
+pub struct CompactDelta<'a, Marks = SmallVec<CountedDot, 2>, Name = SmallVec<u8, 32>> {
     /// The write, and its author's count of writes on the key.
     pub(super) dot: Dot,
     pub(super) n: u32,
@@ -170,7 +170,7 @@ impl<'a> CompactDelta<'a> {
         let before =
             |by: u64| dot.hlc.0.checked_sub(by).filter(|_| by > 0).map(Hlc).ok_or(MALFORMED);
         let prev = before(cursor.varint()?)?;
-        let mut replaced = SmallVec::<[CountedDot; 2]>::new();
+        let mut replaced = SmallVec::<CountedDot, 2>::new();
         for _ in 0..cursor.varint()? {
             let hlc = before(cursor.varint()?)?;
             let actor = if head & SAME_ACTOR != 0 { dot.actor } else { Actor(cursor.u32()?) };
@@ -188,11 +188,11 @@ impl<'a> CompactDelta<'a> {
             delta.value = Some((PackedBytes::raw(&[]), None));
         }
         if head & NAME_IS_POSITION == 0 {
-            delta.name = SmallVec::from_slice(cursor.bytes()?);
+            delta.name = SmallVec::from(cursor.bytes()?);
         } else {
             let step = unzigzag(cursor.varint()?, FIRST_STEP);
             let name_dot = delta.implied_name_dot().ok_or(MALFORMED)?;
-            delta.name = SmallVec::from_slice(&list_name(step, name_dot));
+            delta.name = SmallVec::from(&list_name(step, name_dot));
         }
         let expire_at = if head & EXPIRES != 0 { Some(UnixMs(cursor.varint()?)) } else { None };
         delta.value = match form {
@@ -295,7 +295,7 @@ mod tests {
     fn short<'a>(parts: &'a Parts) -> CompactDelta<'a> {
         let (prev, replaced, kind, name, place, value) = parts;
         let dot = Dot::new(Hlc(1_000), Actor(2));
-        let mut replaced: SmallVec<[CountedDot; 2]> = replaced
+        let mut replaced: SmallVec<CountedDot, 2> = replaced
             .iter()
             .map(|&(hlc, actor)| CountedDot { dot: Dot::new(Hlc(hlc), Actor(actor)), n: actor })
             .collect();
@@ -310,11 +310,11 @@ mod tests {
             prev: Hlc(*prev),
             replaced,
             kind: kind_of(*kind).expect("a type"),
-            name: SmallVec::from_slice(name),
+            name: SmallVec::from(&name[..]),
             value,
         };
         if let (Some(step), Some(name_dot)) = (place, delta.implied_name_dot()) {
-            delta.name = SmallVec::from_slice(&list_name(*step, name_dot));
+            delta.name = SmallVec::from(&list_name(*step, name_dot));
         }
         delta
     }
@@ -359,9 +359,9 @@ mod tests {
             dot,
             n: 5,
             prev: Hlc(0x1_000F),
-            replaced: SmallVec::from_slice(&[older]),
+            replaced: SmallVec::from(&[older]),
             kind: ValueKind::Hash,
-            name: SmallVec::from_slice(b"field"),
+            name: SmallVec::from(b"field"),
             value: Some((PackedBytes::raw(b"abc"), Some(UnixMs(300)))),
         };
         let hex = |delta: &CompactDelta<'_>| {
@@ -376,7 +376,7 @@ mod tests {
         // A push: nothing is replaced, and the name is a position.
         delta.kind = ValueKind::List;
         delta.replaced.clear();
-        delta.name = SmallVec::from_slice(&list_name(FIRST_STEP - 1, dot));
+        delta.name = SmallVec::from(&list_name(FIRST_STEP - 1, dot));
         delta.value = Some((PackedBytes::raw(b"abc"), None));
         assert_eq!(hex(&delta), golden("19 1000010000000000 01000000 05 01 00 01 03 616263"));
     }

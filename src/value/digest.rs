@@ -32,7 +32,7 @@ pub(super) struct TermHasher {
 }
 
 /// Stays on the stack unless a context is long.
-type TermBuffer = SmallVec<[u8; 128]>;
+type TermBuffer = SmallVec<u8, 128>;
 
 impl TermHasher {
     fn begin(self, kind: u8) -> TermBuffer {

@@ -8,7 +8,7 @@
 //!     │ { offset varint │ removed bytes varint │ added bytes, varint-prefixed } …
 //! ```
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use kvorum_base::limits::VALUE_SIZE_MAX;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
@@ -152,7 +152,7 @@ impl Entry {
             dot,
             n,
             prev,
-            replaced: smallvec![base],
+            replaced: SmallVec::inline([base]),
             kind: ValueKind::Json,
             name: DOCUMENT_NAME.into(),
             value: Some((pack(&text, &mut scratch), None)),

@@ -165,18 +165,18 @@ pub(super) fn name_between(
         name[..POSITION_SIZE].copy_from_slice(&position.to_be_bytes()[16 - POSITION_SIZE..]);
         name[POSITION_SIZE..][..8].copy_from_slice(&dot.hlc.0.to_be_bytes());
         name[POSITION_SIZE + 8..].copy_from_slice(&dot.actor.0.to_be_bytes());
-        return Ok(SmallVec::from_slice(&name));
+        return Ok(SmallVec::from(&name));
     }
     let (left, right) = (left.unwrap_or(&[]), right.unwrap_or(&[u8::MAX]));
     let mut name =
         name_at_same_depth(left, right).unwrap_or_else(|| name_one_level_deeper(left, right));
-    name.extend_from_slice(&dot.hlc.0.to_be_bytes());
-    name.extend_from_slice(&dot.actor.0.to_be_bytes());
+    name.extend_from_slice_copy(&dot.hlc.0.to_be_bytes());
+    name.extend_from_slice_copy(&dot.actor.0.to_be_bytes());
     if name.len() > NAME_SIZE_MAX { Err(NameTooLong) } else { Ok(name) }
 }
 
 /// The name of an element; most fit inline.
-pub(super) type OwnedName = SmallVec<[u8; 32]>;
+pub(super) type OwnedName = SmallVec<u8, 32>;
 
 /// Too many elements were inserted at one position of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -193,26 +193,26 @@ fn name_at_same_depth(left: &[u8], right: &[u8]) -> Option<OwnedName> {
         // The right name is already greater before these digits, so any digits will do.
         None => own.checked_add(GAP)?,
     };
-    let mut name = OwnedName::from_slice(&left[..stem]);
-    name.extend_from_slice(&next.to_be_bytes());
+    let mut name = OwnedName::from(&left[..stem]);
+    name.extend_from_slice_copy(&next.to_be_bytes());
     (next > own).then_some(name)
 }
 
 /// The left name extended by digits. It sorts after `left` because it is longer, and before `right`
 /// with any suffix.
 fn name_one_level_deeper(left: &[u8], right: &[u8]) -> OwnedName {
-    let mut name = OwnedName::from_slice(left);
+    let mut name = OwnedName::from(left);
     let Some(mut right) = right.strip_prefix(left) else {
-        name.extend_from_slice(&(1u64 << 63).to_be_bytes());
+        name.extend_from_slice_copy(&(1u64 << 63).to_be_bytes());
         return name;
     };
     // A name ends with a dot, which is not zero.
     while leading_digits(right) == 0 && right.len() > DIGITS_SIZE {
-        name.extend_from_slice(&[0; DIGITS_SIZE]);
+        name.extend_from_slice_copy(&[0; DIGITS_SIZE]);
         right = &right[DIGITS_SIZE..];
     }
     let next = leading_digits(right);
-    name.extend_from_slice(&next.saturating_sub(GAP).max(next / 2).to_be_bytes());
+    name.extend_from_slice_copy(&next.saturating_sub(GAP).max(next / 2).to_be_bytes());
     name
 }
 

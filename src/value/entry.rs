@@ -106,9 +106,9 @@ pub struct NamedRegister {
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub(super) context: CausalContext,
-    pub(super) meta: SmallVec<[KeyMeta; 1]>,
+    pub(super) meta: SmallVec<KeyMeta, 1>,
     pub(super) string: Register,
-    pub(super) collections: SmallVec<[Collection; 1]>,
+    pub(super) collections: SmallVec<Collection, 1>,
     /// Hash seed by which new collections order their elements.
     pub(super) seed: HashSeed,
 }
@@ -157,7 +157,7 @@ impl Entry {
         let base = CounterBase::Value(value);
         Entry {
             context: CausalContext::up_to(plain.dot, plain.n),
-            meta: SmallVec::from_buf([meta]),
+            meta: SmallVec::inline([meta]),
             string: Register::from_sibling(Sibling::new(plain.dot, base)),
             ..Entry::default()
         }

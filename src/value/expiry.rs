@@ -35,7 +35,7 @@ struct ElapsedTtls {
     /// The greatest timestamp of the writes that they remove.
     last: Option<Hlc>,
     /// TTLs that another one superseded before they elapsed.
-    replaced: SmallVec<[Dot; 1]>,
+    replaced: SmallVec<Dot, 1>,
 }
 
 impl Entry {
@@ -142,7 +142,7 @@ impl Entry {
         for body in &mut self.collections {
             let kind = body.kind();
             body.update_all(|name, cell| {
-                let mut left = SmallVec::<[Dot; 2]>::new();
+                let mut left = SmallVec::<Dot, 2>::new();
                 let mut all = true;
                 for_each_cell_dot(cell, |dot| match survives(dot) {
                     true => left.push(dot),

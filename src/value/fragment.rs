@@ -167,7 +167,7 @@ impl Fragment {
         self.entry.read_store(&mut cursor, Trust::Untrusted)?;
         for _ in 0..cursor.varint()? {
             let kind = kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
-            self.removed.push((kind, OwnedName::from_slice(cursor.bytes()?)));
+            self.removed.push((kind, OwnedName::from(cursor.bytes()?)));
         }
         cursor.end()
     }

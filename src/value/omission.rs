@@ -95,7 +95,7 @@ fn has_element(collection: Option<&Collection>, name: &[u8], dot: Dot) -> bool {
 pub struct Omission {
     /// The first and the last omitted value that a poll can judge. A queue is consumed from one end,
     /// so the other one still shows a loss.
-    pub witnesses: SmallVec<[Witness; 2]>,
+    pub witnesses: SmallVec<Witness, 2>,
     /// The writes that a replica must have before its copy of a witness proves anything: one of
     /// them may have removed it.
     pub required: CausalContext,
@@ -154,7 +154,7 @@ impl OmissionSearch<'_> {
             true => doubts_context && is_below(dot) && can_judge(dot),
             false => lacker.watermark.covers(dot),
         };
-        let (mut times, mut witnesses) = (None::<(Hlc, Hlc)>, SmallVec::<[Witness; 2]>::new());
+        let (mut times, mut witnesses) = (None::<(Hlc, Hlc)>, SmallVec::<Witness, 2>::new());
         self.for_each_missing(now, &is_claimed, &mut |witness| {
             let at = witness.dot.hlc;
             times =

@@ -197,7 +197,7 @@ impl StringEditor<'_> {
         let meta = Some(&self.meta).filter(|meta| is_carried(meta.dot));
         let value = is_carried(self.value.dot).then(|| self.value.for_fragment(|one| one == dot));
         // The only earlier increment that it carries is not older than the base, so these are sorted.
-        let mut earlier = SmallVec::<[Dot; 2]>::from_slice(referenced.as_slice());
+        let mut earlier = SmallVec::<Dot, 2>::from(referenced.as_slice());
         for added in value.as_ref().map_or(&[][..], |value| &value.increments) {
             if !is_carried(added.dot()) {
                 earlier.push(added.dot());

@@ -233,7 +233,7 @@ impl Entry {
         base: CausalContext,
     ) -> RangeDelta {
         let collection = self.collection(kind).map(|collection| collection.copy_ranges(&ranges));
-        let collections: SmallVec<[Collection; 1]> =
+        let collections: SmallVec<Collection, 1> =
             collection.filter(|collection| !collection.is_empty()).into_iter().collect();
         let mut context = known.clone();
         let mut learn = |dot: Dot| context.insert(dot, 0);

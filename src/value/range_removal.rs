@@ -55,7 +55,7 @@ pub struct RangeRemoval {
     kind: ValueKind,
     checksum: Digest,
     /// First and last element, in ascending order.
-    ranges: SmallVec<[[SortKey; 2]; RANGES_MAX]>,
+    ranges: SmallVec<[SortKey; 2], RANGES_MAX>,
 }
 
 /// The checksum of one removed write. It does not depend on the cluster's secret, because a log may
@@ -91,7 +91,7 @@ impl RangeRemoval {
         while !cursor.is_empty() && ranges.len() < RANGES_MAX {
             let mut place = || {
                 let score = Some(f64::from_bits(cursor.u64()?)).filter(|score| !score.is_nan());
-                Ok((score.ok_or(MALFORMED)?, OwnedName::from_slice(cursor.bytes()?)))
+                Ok((score.ok_or(MALFORMED)?, OwnedName::from(cursor.bytes()?)))
             };
             ranges.push([place()?, place()?]);
         }
@@ -133,8 +133,8 @@ impl RangeRemoval {
 }
 
 /// The ascending index ranges that `edits` remove, if they only remove ranges, from back to front.
-fn removed_ranges(edits: &EditBatch<'_>) -> Option<SmallVec<[Range<usize>; RANGES_MAX]>> {
-    let mut ranges = SmallVec::<[Range<usize>; RANGES_MAX]>::new();
+fn removed_ranges(edits: &EditBatch<'_>) -> Option<SmallVec<Range<usize>, RANGES_MAX>> {
+    let mut ranges = SmallVec::<Range<usize>, RANGES_MAX>::new();
     for edit in edits.iter() {
         let Edit::RemoveRange { index, count: count @ 1.. } = *edit else { return None };
         let is_before = ranges.first().is_none_or(|next| index + count <= next.start);

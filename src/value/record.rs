@@ -361,7 +361,7 @@ pub fn combine_in_place(bytes: &mut BytesMut, start: usize, ends: &[usize]) {
         prefix.put_varint(len as u64);
         prefix
     };
-    let key = SmallVec::<[u8; 64]>::from_slice(decode_key(&bytes[record(0)]).unwrap_or_default());
+    let key = SmallVec::<u8, 64>::from(decode_key(&bytes[record(0)]).unwrap_or_default());
     let lengths = (0..ends.len()).map(|nth| record(nth).len()).chain([key.len()]);
     let added = 1 + key.len() + lengths.map(|len| length_of(len).bytes().len()).sum::<usize>();
     let mut end = ends[ends.len() - 1] + added;

@@ -166,7 +166,7 @@ impl<'r> RecordWriter<'r> {
         let Some((key, out)) = self.out.take() else { return };
         let (dot, kind) = (self.first, self.kind);
         let (n, prev) = context.record_next_write(dot);
-        let mut replaced = SmallVec::<[CountedDot; 2]>::new();
+        let mut replaced = SmallVec::<CountedDot, 2>::new();
         for &dot in &self.parts.referenced {
             replaced.push(CountedDot { dot, n: context.n_at(dot) });
         }

@@ -128,7 +128,7 @@ pub struct Sibling {
     /// The base value.
     pub base: CounterBase,
     /// Its increments, sorted by actor.
-    pub increments: SmallVec<[Increment; 1]>,
+    pub increments: SmallVec<Increment, 1>,
     /// When it expires. Hash fields only; otherwise the key's metadata has the TTL.
     pub expire_at: Option<UnixMs>,
 }
@@ -313,13 +313,13 @@ impl Sibling {
 /// A multi-value register: the concurrent values of one string or element.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Register {
-    siblings: SmallVec<[Sibling; 1]>,
+    siblings: SmallVec<Sibling, 1>,
 }
 
 impl Register {
     /// A register that holds one value.
     pub(crate) fn from_sibling(sibling: Sibling) -> Register {
-        Register { siblings: SmallVec::from_buf([sibling]) }
+        Register { siblings: SmallVec::inline([sibling]) }
     }
 
     /// A register with one value and no increments.
@@ -602,23 +602,21 @@ impl HasDot for Sibling {
 /// if one side has it and the other's context does not contain it. An item that a side has seen but
 /// no longer has was removed. `merge` combines items that both sides have.
 pub(super) fn merge_dots<T: HasDot>(
-    ours: &mut SmallVec<[T; 1]>,
+    ours: &mut SmallVec<T, 1>,
     our: &CausalContext,
     theirs: &[T],
     their: &CausalContext,
     merge: impl Fn(&mut T, &T),
-) where
-    [T; 1]: smallvec::Array<Item = T>,
-{
+) {
     if theirs.is_empty() {
         return ours.retain(|item| !their.contains(item.dot()));
     }
     let find = |items: &[T], dot: Dot| items.binary_search_by_key(&dot, T::dot);
-    let incoming: SmallVec<[&T; 4]> = theirs
+    let incoming: SmallVec<&T, 4> = theirs
         .iter()
         .filter(|item| find(ours, item.dot()).is_err() && !our.contains(item.dot()))
         .collect();
-    ours.retain(|item| match find(theirs, item.dot()) {
+    ours.retain_mut(|item| match find(theirs, item.dot()) {
         Ok(at) => {
             merge(item, &theirs[at]);
             true

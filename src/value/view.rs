@@ -223,7 +223,7 @@ pub enum ViewValue<'a> {
 /// The cold keys whose values a command tried to read. Such reads return empty values, so the
 /// command's reply and mutations are discarded, and it runs again once the values are loaded.
 #[derive(Debug, Default)]
-pub struct ColdMisses(RefCell<SmallVec<[Vec<u8>; 1]>>);
+pub struct ColdMisses(RefCell<SmallVec<Vec<u8>, 1>>);
 
 impl ColdMisses {
     /// Whether there were no misses.
@@ -242,7 +242,7 @@ impl ColdMisses {
     }
 
     /// Returns the keys, each once, and clears the list.
-    pub fn take(&self) -> SmallVec<[Vec<u8>; 1]> {
+    pub fn take(&self) -> SmallVec<Vec<u8>, 1> {
         self.0.take()
     }
 }

@@ -32,7 +32,7 @@ export function nodeTone(node) {
   return `c${tones.get(node)}`;
 }
 
-/** @type {(cluster: Cluster) => (keyof TONES)[]} */
+/** @type {(cluster: Cluster) => (keyof typeof TONES)[]} */
 export function vnodeStates({ members, ring, stats }) {
   if (!members?.value || !ring?.value) return [];
   const serving = members.value.filter((one) => isReachable(one) && one.state !== "recovering");

@@ -31,7 +31,7 @@ pub(crate) fn elements<'v, 'a>(
 /// A set of names. Most commands have so few that comparing them is cheaper than hashing.
 #[derive(Default)]
 pub(crate) struct SeenNames<'a> {
-    first: SmallVec<[&'a [u8]; 8]>,
+    first: SmallVec<&'a [u8], 8>,
     rest: Option<HashSet<&'a [u8]>>,
 }
 
@@ -41,7 +41,7 @@ impl<'a> SeenNames<'a> {
         if self.first.contains(&name) {
             return false;
         }
-        if self.first.len() < self.first.inline_size() {
+        if self.first.len() < self.first.capacity() {
             self.first.push(name);
             return true;
         }

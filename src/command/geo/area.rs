@@ -71,7 +71,7 @@ impl SearchArea {
     }
 
     /// The distinct cells that a search must read.
-    pub(super) fn covering_cells(&self) -> SmallVec<[GridCell; 9]> {
+    pub(super) fn covering_cells(&self) -> SmallVec<GridCell, 9> {
         let (longitudes, latitudes) = self.bounding_box();
         let mut precision = self.estimate_precision();
         let mut home = GridCell::containing(self.center, precision);

@@ -33,7 +33,7 @@ pub(crate) fn geoadd(call: &mut CommandContext<'_, '_>) {
         let (triples @ [_, ..], []) = words.as_chunks::<3>() else {
             return Err(CommandError::Syntax);
         };
-        let mut members = SmallVec::<[_; 4]>::with_capacity(triples.len());
+        let mut members = SmallVec::<_, 4>::with_capacity(triples.len());
         for &[longitude, latitude, name] in triples {
             members.push((parse_position(longitude, latitude)?.to_score(), name));
         }

@@ -27,7 +27,7 @@ const DATABASES: i32 = 16;
 
 /// The arguments of a request that differ from what the client sent.
 #[derive(Debug, Default)]
-pub struct KeyRewrite(SmallVec<[(usize, StoredKey); 1]>);
+pub struct KeyRewrite(SmallVec<(usize, StoredKey), 1>);
 
 impl KeyRewrite {
     /// Computes the rewrite for a request in `database`, on a node with `databases` databases.
@@ -59,7 +59,7 @@ impl KeyRewrite {
             if target == database {
                 return Err(CommandError::SameKey);
             }
-            rewrite.0.push((3, StoredKey::from_slice(b"TO")));
+            rewrite.0.push((3, StoredKey::from(b"TO")));
             rewrite.0.push((4, stored_key(target, args[1], placement)?));
         }
         Ok(rewrite)
@@ -71,8 +71,8 @@ impl KeyRewrite {
     }
 
     /// Returns the client's arguments with the rewritten ones substituted or appended.
-    pub fn apply<'a>(&'a self, args: &[&'a [u8]]) -> SmallVec<[&'a [u8]; 8]> {
-        let mut all: SmallVec<[&'a [u8]; 8]> = SmallVec::from_slice(args);
+    pub fn apply<'a>(&'a self, args: &[&'a [u8]]) -> SmallVec<&'a [u8], 8> {
+        let mut all: SmallVec<&'a [u8], 8> = SmallVec::from(args);
         for (position, arg) in &self.0 {
             match all.get_mut(*position) {
                 Some(existing) => *existing = arg,

@@ -44,7 +44,7 @@ pub struct CommandContext<'a, 'r> {
     pub reply: &'r mut Reply,
     /// The requested mutations, each with its key and keyspace events. Empty if the reply is an
     /// error.
-    pub mutations: &'r mut SmallVec<[KeyMutation<'a>; 1]>,
+    pub mutations: &'r mut SmallVec<KeyMutation<'a>, 1>,
     /// Keyspace events of keys that are not modified. They are published first.
     pub events: &'r mut Vec<(&'a [u8], KeyEvents)>,
 }

@@ -165,7 +165,7 @@ impl BitfieldOp {
     fn run(&self, string: &[u8], changed: &mut BTreeMap<usize, u8>) -> Option<i128> {
         let (first, last, _) = self.field_type.byte_span(self.bit_offset);
         let byte = |at: usize| changed.get(&at).or(string.get(at)).copied().unwrap_or(0);
-        let mut bytes: SmallVec<[u8; 9]> = (first..=last).map(byte).collect();
+        let mut bytes: SmallVec<u8, 9> = (first..=last).map(byte).collect();
         let old = self.field_type.read(&bytes, self.bit_offset % 8);
         let (wanted, overflow) = match self.action {
             BitfieldAction::Get => return Some(old),

@@ -35,7 +35,7 @@ const ESTIMATES_REMEMBERED: usize = 1_024;
 
 /// The sibling sketches of one key as strings, the visible one last. Empty if the key does not
 /// exist.
-struct SketchSiblings<'v>(SmallVec<[Cow<'v, [u8]>; 1]>);
+struct SketchSiblings<'v>(SmallVec<Cow<'v, [u8]>, 1>);
 
 impl<'v> SketchSiblings<'v> {
     /// Loads the sketches at `key`. The visible value must be a sketch. Siblings that are not
@@ -51,7 +51,7 @@ impl<'v> SketchSiblings<'v> {
             Some(KeyView { value: ViewValue::Stored(packed), .. }) => {
                 let string = packed.unpack().expect("stored LZ4 blocks are valid");
                 HllSketch::parse(&string)?;
-                return Ok(SketchSiblings(SmallVec::from_buf([string])));
+                return Ok(SketchSiblings(SmallVec::inline([string])));
             }
             Some(KeyView { kind: ValueKind::String, .. }) => {}
             Some(_) => return Err(CommandError::WrongType),
@@ -60,8 +60,7 @@ impl<'v> SketchSiblings<'v> {
         // A cold key has no history yet; the command runs again once it is loaded.
         let entry = views.history(key).unwrap_or_default().without_expired(now);
         let owned = |value: &ViewValue<'_>| Cow::Owned(value.string().into_owned());
-        let mut strings: SmallVec<[Cow<'v, [u8]>; 1]> =
-            entry.values(now).iter().map(owned).collect();
+        let mut strings: SmallVec<Cow<'v, [u8]>, 1> = entry.values(now).iter().map(owned).collect();
         let Some(visible) = strings.pop() else { return Ok(SketchSiblings(strings)) };
         HllSketch::parse(&visible)?;
         strings.retain(|string| HllSketch::parse(string).is_ok());

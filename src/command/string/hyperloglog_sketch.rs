@@ -228,7 +228,7 @@ impl<'a> HllSketch<'a> {
         &self,
         updates: impl Iterator<Item = RegisterUpdate>,
     ) -> Option<StringEdit<'static>> {
-        let mut raising = SmallVec::<[RegisterUpdate; 4]>::new();
+        let mut raising = SmallVec::<RegisterUpdate, 4>::new();
         updates
             .filter(|one| dense_rank(self.bytes, one.index) < one.rank)
             .for_each(|one| raising.push(one));
@@ -256,7 +256,7 @@ impl<'a> HllSketch<'a> {
 
     /// Applies updates to a sparse sketch. The runs before the first update and after the last one
     /// are copied.
-    fn sparse_with_updates(&self, mut updates: SmallVec<[RegisterUpdate; 4]>) -> Option<Vec<u8>> {
+    fn sparse_with_updates(&self, mut updates: SmallVec<RegisterUpdate, 4>) -> Option<Vec<u8>> {
         // Of several updates to one register, the first is the highest.
         updates.sort_unstable_by_key(|update| (update.index, Reverse(update.rank)));
         updates.dedup_by_key(|update| update.index);

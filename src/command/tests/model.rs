@@ -148,7 +148,7 @@ pub(super) fn call_handler<'a>(
     args: &'a [&'a [u8]],
 ) -> (Vec<u8>, Vec<(&'a [u8], Mutation<'a>)>) {
     let mut reply = Reply::new(protocol);
-    let (mut changes, mut events) = (SmallVec::<[KeyMutation<'a>; 1]>::new(), Vec::new());
+    let (mut changes, mut events) = (SmallVec::<KeyMutation<'a>, 1>::new(), Vec::new());
     let (reply_to, mutations_out) = (&mut reply, &mut changes);
     handler(&mut CommandContext {
         args,

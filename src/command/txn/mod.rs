@@ -46,9 +46,9 @@ use super::spec::flags::Flag;
 #[derive(Debug)]
 pub struct TxnRequest<'a> {
     /// The watched keys, with their digests at the time of WATCH.
-    pub watched: SmallVec<[(&'a [u8], Digest); 2]>,
+    pub watched: SmallVec<(&'a [u8], Digest), 2>,
     /// Its commands, in order.
-    pub steps: SmallVec<[TxnStep<'a>; 4]>,
+    pub steps: SmallVec<TxnStep<'a>, 4>,
 }
 
 /// One command of a transaction.
@@ -73,13 +73,12 @@ pub struct ScriptScope<'a> {
 
 impl<'a> ScriptScope<'a> {
     /// Its two arguments in a script's request.
-    pub fn encode(&self) -> [SmallVec<[u8; 16]>; 2] {
-        let digits =
-            |number: u16| SmallVec::from_slice(itoa::Buffer::new().format(number).as_bytes());
+    pub fn encode(&self) -> [SmallVec<u8, 16>; 2] {
+        let digits = |number: u16| SmallVec::from(itoa::Buffer::new().format(number).as_bytes());
         let [database, mut scope] = [self.database.0.into(), self.databases].map(digits);
         if let Some(user) = self.user {
             scope.push(b' ');
-            scope.extend_from_slice(user);
+            scope.extend_from_slice_copy(user);
         }
         [database, scope]
     }
@@ -178,7 +177,7 @@ impl<'a> TxnBuilder<'a> {
     /// Returns the request's arguments, starting with `name`, with each key listed once.
     pub fn finish(mut self, name: &'a str) -> TxnArgs<'a> {
         let mut seen = SeenNames::default();
-        let is_first: SmallVec<[bool; 16]> = self.keys.iter().map(|key| seen.insert(key)).collect();
+        let is_first: SmallVec<bool, 16> = self.keys.iter().map(|key| seen.insert(key)).collect();
         drop(seen);
         let mut is_first = is_first.into_iter();
         self.keys.retain(|_| is_first.next() == Some(true));
@@ -201,7 +200,7 @@ impl<'a> TxnRequest<'a> {
         let (watched, rest) = rest.split_first()?;
         let (digests, mut rest) = rest.split_at_checked(count(watched)?)?;
         let digest = |bytes: &&[u8]| Some(Digest(u128::from_le_bytes((*bytes).try_into().ok()?)));
-        let digests: Option<SmallVec<[Digest; 2]>> = digests.iter().map(digest).collect();
+        let digests: Option<SmallVec<Digest, 2>> = digests.iter().map(digest).collect();
         let watched = keys.iter().copied().zip(digests?).collect();
         let mut steps = SmallVec::new();
         while let Some((length, tail)) = rest.split_first() {

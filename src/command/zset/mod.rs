@@ -202,7 +202,7 @@ fn add<'a>(call: &mut CommandContext<'a, '_>, incr: bool) -> Result<(), CommandE
         return Err(CommandError::Syntax);
     }
     options.check(pairs.len() / 2)?;
-    let mut scores = SmallVec::<[_; 4]>::with_capacity(pairs.len() / 2);
+    let mut scores = SmallVec::<_, 4>::with_capacity(pairs.len() / 2);
     for pair in pairs.chunks_exact(2) {
         scores.push((parse_score(pair[0])?, pair[1]));
     }

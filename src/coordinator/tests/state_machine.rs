@@ -59,7 +59,7 @@ fn read_writes_back_local_only_state_before_reply() {
 fn reply_during_vnode_move_needs_copies_on_both_lists() {
     const C: NodeId = NodeId(3);
     let (ask, joint) =
-        (quorum(3, 2, 2), JointQuorum { nodes: SmallVec::from_slice(&[B, C]), required: 1 });
+        (quorum(3, 2, 2), JointQuorum { nodes: SmallVec::from(&[B, C]), required: 1 });
     let mut out = RoundEffects::new();
     let mut read = QuorumRead::start(&[A, B], ask, &joint, &mut out);
     assert_eq!(out.into_vec(), [Effect::Check { to: B }], "B is in both lists");

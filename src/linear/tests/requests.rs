@@ -9,7 +9,7 @@
 
 use std::mem;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::held::{Outcome, Ticket};
 use crate::replica::GroupRoute;
@@ -39,7 +39,7 @@ pub(super) struct Batch {
     ticket: Ticket,
     /// The store on which it runs.
     generation: u64,
-    replies: SmallVec<[(RequestId, Reply); 2]>,
+    replies: SmallVec<(RequestId, Reply), 2>,
     /// The true time at which it ran.
     ran_at: u64,
 }
@@ -70,7 +70,7 @@ impl Cluster {
         let delay_ms = if has_faults { self.rng.between(1, 14) } else { 10 };
         self.schedule(delay_ms, Event::Client);
         // Most clients go straight to a node that believes that it leads.
-        let leaders: SmallVec<[NodeIndex; 4]> = self.leaders().collect();
+        let leaders: SmallVec<NodeIndex, 4> = self.leaders().collect();
         let at = match !leaders.is_empty() && self.rng.percent(75) {
             true => choose(&mut self.rng, &leaders),
             false => self.rng.index(self.nodes.len()),
@@ -152,12 +152,12 @@ impl Cluster {
     pub(super) fn unpark(&mut self, at: NodeIndex, id: RequestId) {
         self.nodes[at].lane.parked -= 1;
         match self.nodes[at].lane.term {
-            Some(_) => self.start_batch(at, smallvec![(id, Reply::default())]),
+            Some(_) => self.start_batch(at, SmallVec::inline([(id, Reply::default())])),
             None => self.nodes[at].process().queue.push_back(id),
         }
     }
 
-    fn start_batch(&mut self, at: NodeIndex, replies: SmallVec<[(RequestId, Reply); 2]>) {
+    fn start_batch(&mut self, at: NodeIndex, replies: SmallVec<(RequestId, Reply), 2>) {
         let has_writes = replies.iter().any(|(id, _)| self.operation(*id).command.can_write());
         let node = &mut self.nodes[at];
         let (term, first) = (node.lane.term.expect("commands run"), node.lane.files.last_id());

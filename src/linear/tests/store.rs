@@ -1,7 +1,7 @@
 //! The simulated data: two lists and a lock with a TTL. A list is represented by a hash chain of
 //! its elements, and replies show whole values, so a client can observe every effect.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use kvorum_base::rng::SplitMix64;
 use kvorum_base::time::UnixMs;
@@ -97,7 +97,7 @@ impl Store {
     }
 
     /// A command's reply and its frames, which are not applied yet.
-    pub(super) fn execute(&self, command: Command, time: UnixMs) -> (Reply, SmallVec<[Frame; 2]>) {
+    pub(super) fn execute(&self, command: Command, time: UnixMs) -> (Reply, SmallVec<Frame, 2>) {
         let Command { id, kind, keys } = command;
         let is_held = time.0 < self.0[LOCK] % (1 << HOLDER_SHIFT);
         let push = |&key: &usize| match self.0[key] {
@@ -107,16 +107,17 @@ impl Store {
         match kind {
             CommandKind::Push => (self.lists(keys), keys.iter().map(push).collect()),
             CommandKind::Pop if self.0[keys[0]] != 0 => {
-                (self.lists(keys), smallvec![Frame::Set(keys[0], 0)])
+                (self.lists(keys), SmallVec::inline([Frame::Set(keys[0], 0)]))
             }
-            CommandKind::Pop | CommandKind::Read => (self.lists(keys), smallvec![]),
+            CommandKind::Pop | CommandKind::Read => (self.lists(keys), SmallVec::new()),
             CommandKind::Lock | CommandKind::GetLock if is_held => {
-                ([self.holder(), 0], smallvec![])
+                ([self.holder(), 0], SmallVec::new())
             }
-            CommandKind::Lock => {
-                ([0, 0], smallvec![Frame::Set(LOCK, id << HOLDER_SHIFT | (time.0 + LOCK_TTL_MS))])
-            }
-            CommandKind::GetLock => ([0, 0], smallvec![]),
+            CommandKind::Lock => (
+                [0, 0],
+                SmallVec::inline([Frame::Set(LOCK, id << HOLDER_SHIFT | (time.0 + LOCK_TTL_MS))]),
+            ),
+            CommandKind::GetLock => ([0, 0], SmallVec::new()),
         }
     }
 }

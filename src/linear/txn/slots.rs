@@ -13,7 +13,7 @@ use kvorum_base::id::Slot;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SlotSet {
     /// Those of a request's keys; one may be listed twice.
-    Some(SmallVec<[Slot; 8]>),
+    Some(SmallVec<Slot, 8>),
     /// What a flush or a backup needs.
     All,
 }

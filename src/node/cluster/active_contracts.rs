@@ -218,8 +218,8 @@ impl Cluster {
     }
 
     /// All contracts in effect for the default keyspace, this node's own first.
-    pub fn contracts(&self) -> SmallVec<[Contract; 3]> {
-        let mut all: SmallVec<[Contract; 3]> = self.configured_contracts().into_iter().collect();
+    pub fn contracts(&self) -> SmallVec<Contract, 3> {
+        let mut all: SmallVec<Contract, 3> = self.configured_contracts().into_iter().collect();
         let agreed = self.topology().contract();
         if !all.contains(&agreed) {
             all.push(agreed);

@@ -29,7 +29,7 @@ use kvorum_ring::contract::Contract;
 use kvorum_ring::topology::Topology;
 
 /// One or two values, the active one first.
-pub(super) type ShortList<T> = SmallVec<[T; 2]>;
+pub(super) type ShortList<T> = SmallVec<T, 2>;
 
 /// Maximum number of contracts or secrets in a handshake.
 const LIST_LEN_MAX: u8 = 8;
@@ -268,7 +268,7 @@ fn keyed_hash(purpose: &str, of: &[u8], nonce: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use smallvec::smallvec;
+    use smallvec::SmallVec;
 
     use kvorum_ring::member::Member;
 
@@ -334,7 +334,8 @@ mod tests {
     #[test]
     fn fingerprint_round_trips_and_is_optional() {
         let seed = HashSeed(0x5EED);
-        let contracts: ShortList<Contract> = smallvec![contract(3, 2, 2), contract(3, 1, 3)];
+        let contracts: ShortList<Contract> =
+            SmallVec::inline([contract(3, 2, 2), contract(3, 1, 3)]);
         let fingerprint = ConfigFingerprint::new(
             &topology(&[1, 2], "", 8),
             contracts,

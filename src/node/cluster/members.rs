@@ -345,7 +345,7 @@ impl Cluster {
     }
 
     /// Returns the peers to notify now that no more messages can come from `lost`.
-    pub(crate) fn take_death_queries(&self, lost: MemberIndex) -> SmallVec<[MemberIndex; 4]> {
+    pub(crate) fn take_death_queries(&self, lost: MemberIndex) -> SmallVec<MemberIndex, 4> {
         self.members.entries[usize::from(lost)].lock().succession.take_requesters()
     }
 

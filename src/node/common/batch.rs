@@ -394,7 +394,7 @@ pub struct Batch {
     /// Each client whose messages the batch sends, with a peer that must confirm them.
     pub(crate) publishers: Vec<(Arc<ReplyQueue>, MemberIndex)>,
     /// The peers to which the batch sends keyspace events.
-    pub(crate) event_peers: SmallVec<[MemberIndex; 4]>,
+    pub(crate) event_peers: SmallVec<MemberIndex, 4>,
     /// SLOWLOG entries of the current request.
     pub(crate) slow: Vec<SlowCommand>,
     /// Whether it has run a client's write.

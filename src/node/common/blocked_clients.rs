@@ -181,7 +181,7 @@ impl BlockedClients {
         self.on_removed(table, &left);
         self.defer_keys(table, left.keys);
         let reply = ending.reply(left.payload.request.protocol);
-        (left.payload.reply_to, ReplyBytes::from_slice(&reply.bytes))
+        (left.payload.reply_to, ReplyBytes::from(&reply.bytes[..]))
     }
 
     /// Handles the reply of an attempt. Returns the reply to deliver, if the request is finished.

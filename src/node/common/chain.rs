@@ -53,7 +53,7 @@ pub struct Chain {
     is_step_empty: bool,
     /// The latest of its requests' deadlines. A follower may wait on the link for that long.
     deadline: MonotonicMs,
-    reads: SmallVec<[UnloggedRead; STEP_READS_MAX]>,
+    reads: SmallVec<UnloggedRead, STEP_READS_MAX>,
 }
 
 impl Chain {

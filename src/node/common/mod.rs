@@ -128,7 +128,7 @@ impl OwnedRequest {
 
     /// Calls `act` with a borrowed view of the request.
     pub(super) fn with<T>(&self, act: impl FnOnce(&Request<'_>) -> T) -> T {
-        let args: SmallVec<[&[u8]; 8]> = self.args.iter().collect();
+        let args: SmallVec<&[u8], 8> = self.args.iter().collect();
         act(&Request {
             spec: self.spec,
             args: &args,
@@ -282,7 +282,7 @@ pub(super) fn keys_of<'a>(request: &Request<'a>) -> impl Iterator<Item = &'a [u8
 
 /// Keys that a command needs and whose values are on disk only. If there are none, it has found a
 /// slot locked by a request across groups, or a vnode by a long-running script.
-pub(super) type ColdKeys = SmallVec<[Vec<u8>; 1]>;
+pub(super) type ColdKeys = SmallVec<Vec<u8>, 1>;
 
 /// The outcome of a command that has found its keys locked for long, and must be parked.
 pub(super) fn locked_out<T>() -> Result<T, ColdKeys> {

@@ -5,15 +5,15 @@ use smallvec::SmallVec;
 /// The arguments' bytes, and the end of each. Those of a short command need no allocation.
 #[derive(Debug)]
 pub(crate) struct OwnedArgs {
-    bytes: SmallVec<[u8; 64]>,
-    ends: SmallVec<[usize; 4]>,
+    bytes: SmallVec<u8, 64>,
+    ends: SmallVec<usize, 4>,
 }
 
 impl OwnedArgs {
     pub(super) fn of(args: &[&[u8]]) -> OwnedArgs {
         let mut bytes = SmallVec::with_capacity(args.iter().map(|arg| arg.len()).sum());
         let append = |arg: &&[u8]| {
-            bytes.extend_from_slice(arg);
+            bytes.extend_from_slice_copy(arg);
             bytes.len()
         };
         OwnedArgs { ends: args.iter().map(append).collect(), bytes }

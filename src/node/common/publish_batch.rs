@@ -66,7 +66,7 @@ pub(crate) struct Subscribers {
     /// Local connections, each once, sorted by address in memory.
     pub(crate) local: Vec<Arc<ReplyQueue>>,
     /// The subscriber counts that other nodes have reported.
-    pub(crate) remote: SmallVec<[(MemberIndex, u32); 2]>,
+    pub(crate) remote: SmallVec<(MemberIndex, u32), 2>,
 }
 
 /// A channel or pattern that has subscribers.
@@ -83,7 +83,7 @@ struct EncodedMessage {
     channel: Range<usize>,
     message: Range<usize>,
     to: Option<Arc<Topic>>,
-    patterns: SmallVec<[Arc<Topic>; 1]>,
+    patterns: SmallVec<Arc<Topic>, 1>,
 }
 
 /// Encoded messages and their local recipients.
@@ -98,7 +98,7 @@ pub(crate) struct PublishBatch {
 struct PushRun {
     resp2: Bytes,
     resp3: OnceCell<Bytes>,
-    heads: SmallVec<[usize; 4]>,
+    heads: SmallVec<usize, 4>,
 }
 
 impl PushRun {
@@ -132,7 +132,7 @@ impl PublishBatch {
         channel: &[u8],
         message: &[u8],
         to: Option<Arc<Topic>>,
-        patterns: SmallVec<[Arc<Topic>; 1]>,
+        patterns: SmallVec<Arc<Topic>, 1>,
     ) {
         let start = self.buffer.len();
         let mut text = Reply {
@@ -180,7 +180,7 @@ impl PublishBatch {
                 push.bulk(&pattern.name);
                 push.bulk(&text[first.channel.clone()]);
                 push.bulk(&text[first.message.clone()]);
-                let (resp2, heads) = (push.bytes.freeze(), SmallVec::from_slice(&[0]));
+                let (resp2, heads) = (push.bytes.freeze(), SmallVec::from(&[0]));
                 self.push(pattern, &PushRun { resp2, resp3: OnceCell::new(), heads }, size_max);
             }
         }

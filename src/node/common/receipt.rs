@@ -80,7 +80,7 @@ fn put_result(out: &mut impl WireWrite, reply: &[u8], messages: &[PendingMessage
 /// The reply and the messages of a receipt.
 pub(crate) fn decode_result(result: &[u8]) -> Option<(ReplyBytes, Vec<PendingMessage>)> {
     let mut at = Cursor::new(result);
-    let (reply, mut messages) = (ReplyBytes::from_slice(at.bytes().ok()?), Vec::new());
+    let (reply, mut messages) = (ReplyBytes::from(at.bytes().ok()?), Vec::new());
     while let Ok(kind) = at.u8() {
         let (channel, payload) = (at.bytes().ok()?.into(), at.bytes().ok()?.into());
         messages.push(PendingMessage { kind: ChannelKind::of(kind)?, channel, payload });

@@ -38,7 +38,7 @@ pub(crate) const COORDINATOR_LOST_REPLY: &[u8] =
     b"-UNCERTAIN the coordinator did not answer, the write may have been done\r\n";
 
 /// An encoded reply; most fit inline.
-pub type ReplyBytes = SmallVec<[u8; 24]>;
+pub type ReplyBytes = SmallVec<u8, 24>;
 
 /// Peers that were sent a client's messages, each with the number of a barrier behind them.
 pub type MessageBarriers = Vec<(MemberIndex, u64)>;
@@ -159,7 +159,7 @@ impl ReplyQueue {
 
     /// Appends a reply that is already known.
     pub fn push(&self, reply: &[u8]) {
-        self.ring.lock().slots.push_back(ReplySlot::Ready(SmallVec::from_slice(reply)));
+        self.ring.lock().slots.push_back(ReplySlot::Ready(SmallVec::from(reply)));
     }
 
     /// Has the next position remember whether its reply is that of an EXEC that ran, even if the
@@ -217,7 +217,7 @@ impl ReplyQueue {
     /// The reply at `position` for a refusal, which must not deny an earlier attempt.
     pub(super) fn refusal_at(&self, position: u64, refusal: ReplyBytes) -> ReplyBytes {
         match self.ring.lock().interrupted == Some(position) {
-            true => ReplyBytes::from_slice(COORDINATOR_LOST_REPLY),
+            true => ReplyBytes::from(COORDINATOR_LOST_REPLY),
             false => refusal,
         }
     }
@@ -565,7 +565,7 @@ impl BatchReplies {
             self.fill(run.queue, run.position, ReplyBytes::from_vec(run.bytes));
         }
         self.failures.clear();
-        let mut wakes: SmallVec<[Arc<ReplyQueue>; 16]> = SmallVec::new();
+        let mut wakes: SmallVec<Arc<ReplyQueue>, 16> = SmallVec::new();
         for BatchReply { replies, position, reply } in self.single.drain(..) {
             if replies.fill(position, reply) {
                 wakes.push(replies);
@@ -578,7 +578,7 @@ impl BatchReplies {
 
     /// Delivers `instead` in place of every reply.
     pub(crate) fn abandon(&mut self, instead: &[u8]) {
-        self.single.iter_mut().for_each(|one| one.reply = ReplyBytes::from_slice(instead));
+        self.single.iter_mut().for_each(|one| one.reply = ReplyBytes::from(instead));
         self.runs.iter_mut().for_each(|run| run.fail(instead));
         self.deliver();
     }
@@ -596,9 +596,9 @@ mod tests {
         let (first, second) = (replies.reserve(), replies.reserve());
         replies.push(b"+3\r\n");
         let mut out = BytesMut::new();
-        assert!(!replies.fill(second, SmallVec::from_slice(b"+2\r\n")), "the front still waits");
+        assert!(!replies.fill(second, SmallVec::from(b"+2\r\n")), "the front still waits");
         assert_eq!(replies.drain(&mut out), 3);
-        assert!(replies.fill(first, SmallVec::from_slice(b"+1\r\n")));
+        assert!(replies.fill(first, SmallVec::from(b"+1\r\n")));
         assert_eq!(replies.drain(&mut out), 0);
         assert_eq!(&out[..], b"+1\r\n+2\r\n+3\r\n");
         assert_eq!(replies.reserve(), 3, "positions keep increasing");
@@ -617,7 +617,7 @@ mod tests {
         assert!(!push(b">b"), "it has already been woken");
         let mut out = BytesMut::new();
         assert_eq!((replies.drain(&mut out), &out[..]), (2, &b">a"[..]));
-        replies.fill(position, SmallVec::from_slice(b"+1\r\n"));
+        replies.fill(position, SmallVec::from(b"+1\r\n"));
         assert_eq!((replies.drain(&mut out), &out[..]), (0, &b">a+1\r\n+2\r\n>b"[..]));
         assert!(push(b"12345") && !replies.is_over_limit());
         assert!(push(b"67890") && replies.is_over_limit(), "it may leave nine bytes");
@@ -645,7 +645,7 @@ mod tests {
         assert_eq!(replies.block_at(one), None);
         assert_eq!(replies.request_unblock(UnblockReason::Timeout), Some(one));
         assert_eq!(replies.block_at(two), Some(UnblockReason::Timeout));
-        replies.fill(position, SmallVec::from_slice(b"*-1\r\n"));
+        replies.fill(position, SmallVec::from(b"*-1\r\n"));
         replies.reserve();
         assert_eq!(replies.block_at(one), None, "the next request has not ended");
     }
@@ -655,7 +655,7 @@ mod tests {
         let replies = Arc::new(ReplyQueue::default());
         let position = replies.reserve();
         let mut batch_replies = BatchReplies::default();
-        batch_replies.fill(replies.clone(), position, SmallVec::from_slice(b"+OK\r\n"));
+        batch_replies.fill(replies.clone(), position, SmallVec::from(b"+OK\r\n"));
         batch_replies.abandon(b"-UNCERTAIN\r\n");
         let mut out = BytesMut::new();
         assert_eq!((replies.drain(&mut out), &out[..]), (0, &b"-UNCERTAIN\r\n"[..]));
@@ -682,10 +682,10 @@ mod tests {
         let first = replies.reserve();
         replies.suppress_last();
         let second = replies.reserve();
-        assert!(!replies.fill(second, SmallVec::from_slice(b"+2\r\n")));
+        assert!(!replies.fill(second, SmallVec::from(b"+2\r\n")));
         replies.suppress_last();
         replies.push(b"+3\r\n");
-        assert!(replies.fill(first, SmallVec::from_slice(b"+1\r\n")));
+        assert!(replies.fill(first, SmallVec::from(b"+1\r\n")));
         let mut out = BytesMut::new();
         assert_eq!(replies.drain(&mut out), 0);
         assert_eq!(&out[..], b"+3\r\n");

@@ -21,7 +21,7 @@ pub(crate) struct RunReplies {
     pub(crate) position: u64,
     pub(super) bytes: Vec<u8>,
     /// The replies that need the confirmation. Others, such as `+QUEUED`, only keep their order.
-    unconfirmed: SmallVec<[Range<usize>; 16]>,
+    unconfirmed: SmallVec<Range<usize>, 16>,
     /// What its transactions publish once they are confirmed.
     pub(crate) messages: Vec<PendingMessage>,
 }
@@ -73,7 +73,7 @@ pub(crate) struct RunPart {
     replies: Arc<Mutex<Box<RunReplies>>>,
     pub(crate) position: u64,
     /// The indexes of its own among the unconfirmed replies, in ascending order.
-    indexes: SmallVec<[usize; 16]>,
+    indexes: SmallVec<usize, 16>,
 }
 
 impl RunPart {

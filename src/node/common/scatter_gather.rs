@@ -110,13 +110,13 @@ impl ScatterGather {
         writes: bool,
         parts: impl Iterator<Item = (FwdStatus, &'a [u8])>,
     ) -> (FwdStatus, ReplyBytes) {
-        let parts: SmallVec<[(FwdStatus, &[u8]); 16]> = parts.collect();
+        let parts: SmallVec<(FwdStatus, &[u8]), 16> = parts.collect();
         if let Some(failed) = failure(writes, &parts) {
             return failed;
         }
         let mut reply = Reply::new(protocol);
         merge(rule, parts.iter().map(|&(_, bytes)| bytes), parts.len(), &mut reply);
-        (FwdStatus::Ok, SmallVec::from_slice(&reply.bytes))
+        (FwdStatus::Ok, SmallVec::from(&reply.bytes[..]))
     }
 }
 
@@ -126,12 +126,12 @@ fn failure(writes: bool, parts: &[(FwdStatus, &[u8])]) -> Option<(FwdStatus, Rep
     let first = parts.iter().find(|(_, bytes)| bytes.first() == Some(&b'-'))?;
     let none_ran = parts.iter().all(|(status, _)| *status == FwdStatus::NotRun);
     if parts.iter().any(|(_, bytes)| *bytes == COORDINATOR_LOST_REPLY) {
-        return Some((FwdStatus::Uncertain, SmallVec::from_slice(COORDINATOR_LOST_REPLY)));
+        return Some((FwdStatus::Uncertain, SmallVec::from(COORDINATOR_LOST_REPLY)));
     }
     if writes && parts.len() > 1 && !none_ran {
-        return Some((FwdStatus::Uncertain, SmallVec::from_slice(PARTLY_WRITTEN_REPLY)));
+        return Some((FwdStatus::Uncertain, SmallVec::from(PARTLY_WRITTEN_REPLY)));
     }
-    Some((first.0, SmallVec::from_slice(first.1)))
+    Some((first.0, SmallVec::from(first.1)))
 }
 
 /// Writes the merged reply of `count` successful parts.
@@ -212,7 +212,7 @@ mod tests {
         // In reverse, because parts may arrive in any order.
         for (index, (status, bytes)) in parts.iter().enumerate().rev() {
             assert!(last.is_none());
-            last = gather.add_part(index, *status, SmallVec::from_slice(bytes));
+            last = gather.add_part(index, *status, SmallVec::from(*bytes));
         }
         String::from_utf8(last.expect("the last part completes it").1.to_vec()).unwrap()
     }

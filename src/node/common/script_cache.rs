@@ -92,7 +92,7 @@ impl ScriptTable {
     }
 }
 
-type ScriptKey = SmallVec<[u8; 56]>;
+type ScriptKey = SmallVec<u8, 56>;
 
 /// Whether a script's run was short or long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,8 +107,8 @@ pub(crate) enum ScriptDuration {
 const SHORT_MAX: usize = 10_000;
 
 fn script_key(digest: &[u8], function: Option<&[u8]>) -> ScriptKey {
-    let mut key = ScriptKey::from_slice(digest);
-    key.extend_from_slice(function.unwrap_or_default());
+    let mut key = ScriptKey::from(digest);
+    key.extend_from_slice_copy(function.unwrap_or_default());
     key
 }
 
@@ -284,9 +284,7 @@ impl PeerLookup {
     pub(super) fn on_reply(&self, reply: &[u8]) -> Option<(Arc<ReplyQueue>, u64)> {
         match &self.target {
             LookupTarget::Libraries(cache, version) => cache.update(*version, reply),
-            LookupTarget::Replies(collected) => {
-                collected.0.lock().push(ReplyBytes::from_slice(reply))
-            }
+            LookupTarget::Replies(collected) => collected.0.lock().push(ReplyBytes::from(reply)),
             LookupTarget::Script(scripts) => {
                 let head = reply.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
                 let text = reply.strip_suffix(b"\r\n").and_then(|reply| reply.get(head..));

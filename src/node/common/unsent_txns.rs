@@ -32,7 +32,7 @@ struct UnsentTxn {
     /// The large transactions that it follows.
     after_large: Vec<u64>,
     /// Each vnode that it has locked, with the unsent transaction before it there.
-    vnodes: SmallVec<[(VnodeId, u64); 4]>,
+    vnodes: SmallVec<(VnodeId, u64), 4>,
 }
 
 /// The transactions that this node has coordinated, and that may not be in the streams yet.
@@ -127,7 +127,7 @@ impl UnsentTxns {
         records: &mut CommandRecords,
         txn: &TxnGuard<'_>,
     ) {
-        self.on_write(batch, records, &SmallVec::<[VnodeId; 16]>::from_iter(txn.vnodes()));
+        self.on_write(batch, records, &SmallVec::<VnodeId, 16>::from_iter(txn.vnodes()));
     }
 
     fn add(&self, records: &mut CommandRecords, vnodes: &[VnodeId], after_large: Vec<u64>) -> u64 {

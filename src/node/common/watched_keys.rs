@@ -50,12 +50,12 @@ impl WatchedKeys {
         let WatchState { indexes, entries } = &mut *self.0.lock();
         let Some(digests) = reply.get(body..).filter(|_| reply.first() == Some(&b'$')) else {
             indexes.retain(|_, index| entries[*index].from != from);
-            return ReplyBytes::from_slice(reply);
+            return ReplyBytes::from(reply);
         };
         for (key, bytes) in entries[from..].iter_mut().zip(digests.as_chunks().0) {
             key.digest = Some(Digest(u128::from_le_bytes(*bytes)));
         }
-        ReplyBytes::from_slice(b"+OK\r\n")
+        ReplyBytes::from(b"+OK\r\n")
     }
 
     /// The watched keys, each once, with their digests. Keys whose WATCH failed are not watched.

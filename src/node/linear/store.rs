@@ -85,7 +85,7 @@ impl GroupStore {
     }
 }
 
-fn encode(seal: &Seal) -> smallvec::SmallVec<[u8; 64]> {
+fn encode(seal: &Seal) -> smallvec::SmallVec<u8, 64> {
     let mut bytes = smallvec::SmallVec::new();
     seal.encode(&mut bytes);
     bytes

@@ -41,7 +41,7 @@ pub(super) struct Recipients {
     /// The channel, if it has local subscribers.
     pub(super) channel: Option<Arc<Topic>>,
     /// Matching patterns with local subscribers.
-    pub(super) patterns: SmallVec<[Arc<Topic>; 1]>,
+    pub(super) patterns: SmallVec<Arc<Topic>, 1>,
     /// Peers with subscribers.
     peers: MemberSet,
 }

@@ -123,7 +123,7 @@ impl Tracker {
     }
 }
 
-type TrackerList = SmallVec<[Arc<Tracker>; 1]>;
+type TrackerList = SmallVec<Arc<Tracker>, 1>;
 
 /// The trackers of each key, by stored name.
 type TrackedKeys = HashMap<Box<[u8]>, TrackerList>;

@@ -201,7 +201,7 @@ impl RepairService {
         let mut part = Reply::new(request.protocol);
         let done = self.give_up_locally(gone, &mut part);
         if let RequestOutcome::Replied(status) = done {
-            batch.complete(of(peers.len()), status, ReplyBytes::from_slice(&part.bytes));
+            batch.complete(of(peers.len()), status, ReplyBytes::from(&part.bytes[..]));
         }
         for (index, &peer) in peers.iter().enumerate() {
             self.executor

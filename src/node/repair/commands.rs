@@ -101,7 +101,7 @@ fn encode_numbers(numbers: &[i64]) -> ReplyBytes {
     let mut reply = Reply::new(Protocol::Resp2);
     reply.array(numbers.len());
     numbers.iter().for_each(|&number| reply.integer(number));
-    ReplyBytes::from_slice(&reply.bytes)
+    ReplyBytes::from(&reply.bytes[..])
 }
 
 /// One node's part of KV.DIVERGENCE: the outstanding dry runs and their results so far.
@@ -287,7 +287,7 @@ impl RepairService {
                 )
             };
             if let RequestOutcome::Replied(status) = outcome {
-                batch.complete(of(index), status, ReplyBytes::from_slice(&part.bytes));
+                batch.complete(of(index), status, ReplyBytes::from(&part.bytes[..]));
             }
         }
         RequestOutcome::PENDING

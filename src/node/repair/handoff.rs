@@ -163,7 +163,7 @@ impl HandoffService {
             let counts = self.engine.store.counts(vnode);
             // A new replica may have copied the vnode before the hint reaches the old ones.
             let keepers = self.cluster.routes.keepers(vnode);
-            let replicas: SmallVec<[NodeId; 8]> =
+            let replicas: SmallVec<NodeId, 8> =
                 keepers.map(|peer| self.cluster.routes.node(peer)).collect();
             let changed = self.engine.store.hlc(vnode);
             machine.set_stored(vnode, &replicas, counts.key_count, counts.stored, changed);

@@ -40,9 +40,9 @@ pub(crate) enum AckTarget {
 #[derive(Debug, Default)]
 pub(crate) struct AckOutcomes {
     /// The peer has stored their writes.
-    pub(crate) acknowledged: SmallVec<[(AckTarget, u8); 64]>,
+    pub(crate) acknowledged: SmallVec<(AckTarget, u8), 64>,
     /// The peer will never acknowledge their writes.
-    pub(crate) lost: SmallVec<[(AckTarget, u8); 4]>,
+    pub(crate) lost: SmallVec<(AckTarget, u8), 4>,
 }
 
 /// The waiters for one peer's acknowledgements, in stream order.
@@ -152,7 +152,7 @@ impl Replication {
         let all = except.iter().fold(upto, |all, &number| all.min(number.saturating_sub(1)));
         let acknowledged = state.outbox().map(|link| link.acknowledge(all)).unwrap_or_default();
         let waiting = &mut stream.waiters;
-        let mut remaining = SmallVec::<[StreamWaiter; 4]>::new();
+        let mut remaining = SmallVec::<StreamWaiter, 4>::new();
         while waiting.front().is_some_and(|front| front.sequence <= upto) {
             let Some(front) = waiting.pop_front() else { break };
             let waiter = (front.target, front.replica_index);

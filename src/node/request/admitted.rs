@@ -135,7 +135,7 @@ impl<'r> AdmittedRequest<'r> {
             // A group's gate holds whatever is replied behind it.
             return Ok(local.finish_reply(batch, mark, out, reply_to));
         };
-        let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
+        let reply = ReplyBytes::from(&out.bytes[mark..]);
         out.bytes.truncate(mark);
         let reply_to = local.attach_publishes(batch, reply_to());
         coordinator.await_acks(batch, (eligible, replicas), self.w, reply_to, reply);

@@ -262,7 +262,7 @@ impl Scheduler {
             match outcome {
                 RequestOutcome::Pending(_) => _ = self.local.blocked.release_served(batch),
                 RequestOutcome::Replied(status) => {
-                    let reply = ReplyBytes::from_slice(&out.bytes);
+                    let reply = ReplyBytes::from(&out.bytes[..]);
                     match self.local.blocked.on_attempt_done(id, status, reply) {
                         Some((reply_to, reply)) => batch.complete(reply_to, status, reply),
                         None => return,
@@ -583,7 +583,7 @@ pub(super) fn reply_unblocked(
     ending: UnblockReason,
 ) {
     let reply = ending.reply(protocol);
-    batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+    batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from(&reply.bytes[..]));
 }
 
 fn reply_unblocked_remote(

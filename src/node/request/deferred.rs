@@ -52,7 +52,7 @@ impl DeferredRequest {
         let Some(RequestOutcome::Replied(status)) = outcome else {
             return Some(DeferredRequest { request, reply_to, routing_deadline });
         };
-        batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+        batch.complete(reply_to, status, ReplyBytes::from(&out.bytes[..]));
         None
     }
 }

@@ -132,7 +132,7 @@ impl Executor {
             batch,
             request,
             state.digest,
-            ReplyBytes::from_slice(head),
+            ReplyBytes::from(head),
             reply_to,
         );
         Submitted::Pending

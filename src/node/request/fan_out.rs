@@ -114,7 +114,7 @@ impl Router {
                 self.forwarder.forward_vnode_part(batch, request, *peer, vnodes, reply_to)
             };
             if let RequestOutcome::Replied(status) = outcome {
-                batch.complete(reply_to(), status, ReplyBytes::from_slice(&part.bytes));
+                batch.complete(reply_to(), status, ReplyBytes::from(&part.bytes[..]));
             }
         }
         RequestOutcome::PENDING

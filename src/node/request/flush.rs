@@ -116,7 +116,7 @@ impl QuorumCoordinator {
         for (index, (vnode, plan, records)) in waiting.into_iter().enumerate() {
             batch.records = records;
             let reply_to = ReplyTo::Part { gather: gather.clone(), index };
-            let ok: ReplyBytes = SmallVec::from_slice(b"+OK\r\n");
+            let ok: ReplyBytes = SmallVec::from(b"+OK\r\n");
             self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
         }
         RequestOutcome::PENDING

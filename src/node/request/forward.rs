@@ -145,7 +145,7 @@ fn with_vnode_list<T>(
     if request.database != Database::FIRST {
         list.put_u8(request.database.0);
     }
-    let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
+    let mut args: SmallVec<&[u8], 8> = SmallVec::from(request.args);
     args.push(&list);
     act(
         &Request { args: &args, ..*request },
@@ -235,7 +235,7 @@ pub(super) fn with_decoded(
         *scanner = RequestScanner::new();
         return reply_error(out, "ERR a peer forwarded a malformed request");
     };
-    let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
+    let mut args: SmallVec<&[u8], 8> = SmallVec::new();
     scanner.arguments().fill(encoded, &mut args);
     // The arity is not checked: a part may have fewer arguments than the whole command.
     match lookup_internal(&args) {
@@ -332,7 +332,7 @@ impl Forwarder {
         }
         encode_request(request.args, &mut batch.records.bytes);
         if batch.records.bytes.len() > FORWARD_SIZE_MAX {
-            batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LONG_REPLY));
+            batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from(TOO_LONG_REPLY));
             return RequestOutcome::PENDING;
         }
         let size = batch.records.bytes.len();
@@ -340,7 +340,7 @@ impl Forwarder {
         let left_ms = routing_deadline.since(batch.monotonic) as u32;
         if left_ms == 0 {
             self.metrics.tryagain.bump();
-            batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LATE_REPLY));
+            batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from(TOO_LATE_REPLY));
             return RequestOutcome::PENDING;
         }
         // A blocking command has no deadline: the coordinator is notified when it ends.
@@ -369,7 +369,7 @@ impl Forwarder {
             if writes && self.inflight.is_leaving.load(Ordering::Relaxed) {
                 drop(forwards);
                 self.metrics.clusterdown.bump();
-                batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(LEAVING_REPLY));
+                batch.complete(reply_to, FwdStatus::NotRun, ReplyBytes::from(LEAVING_REPLY));
                 return RequestOutcome::PENDING;
             }
             let waiter = remote_block.is_some().then(|| reply_to.client()).flatten();
@@ -475,7 +475,7 @@ impl Forwarder {
     ) -> bool {
         let is_up =
             |peer: &MemberIndex| self.replication.outbox(*peer).is_some() && is_asked(*peer);
-        let peers: SmallVec<[MemberIndex; 8]> = self.cluster.peers().filter(is_up).collect();
+        let peers: SmallVec<MemberIndex, 8> = self.cluster.peers().filter(is_up).collect();
         if peers.is_empty() {
             return false;
         }

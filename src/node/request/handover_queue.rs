@@ -342,7 +342,7 @@ impl Router {
         for queued in late {
             let mut reply = Reply::new(queued.deferred.request.protocol);
             self.coordinator.reject(&mut reply, AdmissionError::CoordinatorChanging);
-            let reply = ReplyBytes::from_slice(&reply.bytes);
+            let reply = ReplyBytes::from(&reply.bytes[..]);
             batch.complete(queued.deferred.reply_to, FwdStatus::NotRun, reply);
         }
     }

@@ -44,13 +44,13 @@ pub(crate) struct Inflight {
     metrics: Arc<Metrics>,
 }
 
-type CompletedWrites = SmallVec<[(PendingWrite, TallyOutcome); 32]>;
+type CompletedWrites = SmallVec<(PendingWrite, TallyOutcome), 32>;
 
 pub(super) fn error_reply(text: &str) -> ReplyBytes {
     let mut bytes = ReplyBytes::new();
     bytes.push(b'-');
-    bytes.extend_from_slice(text.as_bytes());
-    bytes.extend_from_slice(b"\r\n");
+    bytes.extend_from_slice_copy(text.as_bytes());
+    bytes.extend_from_slice_copy(b"\r\n");
     bytes
 }
 
@@ -137,7 +137,7 @@ impl Inflight {
                 batch.complete(
                     forward.reply_to,
                     FwdStatus::Uncertain,
-                    ReplyBytes::from_slice(COORDINATOR_LOST_REPLY),
+                    ReplyBytes::from(COORDINATOR_LOST_REPLY),
                 );
             } else {
                 self.metrics.tryagain.bump();
@@ -251,7 +251,7 @@ impl QuorumCoordinator {
             plan_confirmations(batch);
         }
         self.hedge.track(batch);
-        let keys: SmallVec<[SlabKey; 32]> = if batch.pending_writes.is_empty() {
+        let keys: SmallVec<SlabKey, 32> = if batch.pending_writes.is_empty() {
             SmallVec::new()
         } else {
             let mut pending = self.inflight.pending_writes.lock();
@@ -289,7 +289,7 @@ impl QuorumCoordinator {
         };
         let sent = self.replication.append(peer, &mut outgoing, resolve);
         if !sent {
-            let lost: SmallVec<[(AckTarget, u8); 32]> = outgoing
+            let lost: SmallVec<(AckTarget, u8), 32> = outgoing
                 .waits
                 .iter()
                 .map(|wait| (resolve(wait.waiter), wait.replica_index))
@@ -399,7 +399,7 @@ impl Executor {
         let messages = std::mem::take(&mut batch.forwarded_messages);
         if let Some(reply_to) = self.inflight.take_answered(batch, peer, id, (status, reply)) {
             let reply_to = self.local.with_messages(messages, reply_to);
-            batch.complete(reply_to, status, ReplyBytes::from_slice(reply));
+            batch.complete(reply_to, status, ReplyBytes::from(reply));
         } else if !messages.is_empty() && id & SESSION_REQUEST == 0 {
             // The transaction has succeeded, although its client does not learn that. In a session,
             // its receipt has brought the messages.

@@ -26,7 +26,7 @@ pub(super) struct Invocation<'a> {
     now: UnixMs,
     random: u64,
     pub(super) is_in_script: bool,
-    pub(super) mutations: SmallVec<[KeyMutation<'a>; 1]>,
+    pub(super) mutations: SmallVec<KeyMutation<'a>, 1>,
     /// Keyspace events of keys that are not modified.
     pub(super) events: Vec<(&'a [u8], KeyEvents)>,
 }

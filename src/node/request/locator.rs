@@ -213,8 +213,8 @@ impl KeyLocator {
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
         writes: bool,
-    ) -> SmallVec<[Slot; 32]> {
-        let (mut slots, mut targets) = (SmallVec::new(), SmallVec::<[_; 32]>::new());
+    ) -> SmallVec<Slot, 32> {
+        let (mut slots, mut targets) = (SmallVec::new(), SmallVec::<_, 32>::new());
         for key in keys {
             let slot = slot_of(key);
             slots.push(slot);
@@ -250,7 +250,7 @@ impl KeyLocator {
 
     #[inline(never)] // Common requests skip it.
     fn prefetch_in_groups(&self, targets: &[(VnodeId, u64)], writes: bool) {
-        let mut sorted = smallvec::SmallVec::<[_; 32]>::from_slice(targets);
+        let mut sorted = smallvec::SmallVec::<_, 32>::from(targets);
         sorted.sort_unstable_by_key(|(vnode, _)| *vnode);
         let mut rest = &sorted[..];
         while let [(first, _), ..] = *rest {

@@ -270,6 +270,6 @@ fn run_detached(
     if let (RequestOutcome::Replied(status), Some(reply_to)) =
         (run(batch, &mut out, &mut take), reply_to)
     {
-        batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+        batch.complete(reply_to, status, ReplyBytes::from(&out.bytes[..]));
     }
 }

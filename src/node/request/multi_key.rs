@@ -72,7 +72,7 @@ impl<'a> MultiKeyCommand<'a> {
             unreachable!("{} is no multi-key command", request.spec.name)
         };
         let store = &executor.engine.store;
-        let targets: SmallVec<[_; 32]> =
+        let targets: SmallVec<_, 32> =
             keys.iter().map(|one| (one.vnode, store.seed().hash_key(one.key))).collect();
         store.prefetch(&targets, request.writes());
         let vnodes = VnodeSet::new(keys.iter().map(|one| one.vnode), store.vnode_count());
@@ -201,7 +201,7 @@ impl<'a> MultiKeyCommand<'a> {
         } else {
             // Only one value at a time is in memory, so each is read twice.
             block_in_place(|| match cold.into_iter().find(|key| !txn.can_load(key)) {
-                Some(unreadable) => Err(ColdKeys::from_elem(unreadable, 1)),
+                Some(unreadable) => Err(ColdKeys::inline([unreadable])),
                 None => {
                     self.write_locked(batch, &mut txn, out);
                     Ok(())

@@ -64,7 +64,7 @@ struct ParkedRequest {
     pub(crate) request: Arc<OwnedRequest>,
     pub(crate) vnode: VnodeId,
     /// Its [`queue_keys`].
-    keys: SmallVec<[Vec<u8>; 1]>,
+    keys: SmallVec<Vec<u8>, 1>,
     cold_keys: Mutex<ColdKeys>,
     /// The backpressure condition that it waits for, if any.
     capacity_wait: Option<CapacityWait>,
@@ -246,7 +246,7 @@ impl Scheduler {
     ) -> RequestOutcome {
         let VnodeRequest { request, vnode } = task;
         let progress = Progress::deferred(&reply_to);
-        let mut keys: SmallVec<[Vec<u8>; 1]> = queue_keys(request).map(<[u8]>::to_vec).collect();
+        let mut keys: SmallVec<Vec<u8>, 1> = queue_keys(request).map(<[u8]>::to_vec).collect();
         keys.sort_unstable();
         keys.dedup();
         let parked = Arc::new(ParkedRequest {

@@ -87,7 +87,7 @@ impl Executor {
             let report = report.await;
             let mut batch = node.batch();
             node.begin(&mut batch);
-            batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&report));
+            batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from(&report[..]));
             // On failure, the requester is answered at its deadline.
             let _ = node.commit_batch(&mut batch).await;
         });

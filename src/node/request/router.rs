@@ -239,7 +239,7 @@ impl Router {
 
         let mut scratch = Reply::new(request.protocol);
         scratch.bytes.reserve(PART_REPLY_SIZE * count);
-        let mut ends: SmallVec<[(usize, FwdStatus); 16]> = SmallVec::new();
+        let mut ends: SmallVec<(usize, FwdStatus), 16> = SmallVec::new();
         let rule = MergeRule::Merge(merge);
         for ((index, keyed), &slot) in parts.enumerate().zip(&slots) {
             let args = &[name, keyed[0], keyed[stride - 1]][..=stride];
@@ -283,7 +283,7 @@ impl Router {
                 for (index, (status, bytes)) in parts.enumerate() {
                     if !bytes.is_empty() {
                         let reply_to = ReplyTo::Part { gather: combined.clone(), index };
-                        batch.complete(reply_to, status, SmallVec::from_slice(bytes));
+                        batch.complete(reply_to, status, SmallVec::from(bytes));
                     }
                 }
                 RequestOutcome::PENDING

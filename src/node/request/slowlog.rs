@@ -36,7 +36,7 @@ pub(super) fn is_timed(spec: &Spec, args: &[&[u8]], threshold: Option<Duration>)
     threshold.is_some_and(|limit| limit < TIMING_THRESHOLD) || !is_fast || size() >= SHORT_SIZE_MAX
 }
 
-type SlowlogArgs<'a> = SmallVec<[&'a [u8]; 8]>;
+type SlowlogArgs<'a> = SmallVec<&'a [u8], 8>;
 
 /// Reconstructs approximately the arguments that the client sent; `None` if the request itself is
 /// not logged.
@@ -48,9 +48,9 @@ fn client_args<'a>(spec: &Spec, args: &'a [&'a [u8]]) -> Option<SlowlogArgs<'a>>
             (true, [_, _, name, _, _, rest @ ..]) => (name, rest),
             _ => return None,
         };
-        let mut sent: SlowlogArgs<'_> = SmallVec::from_slice(&[name.as_bytes(), called, args[1]]);
+        let mut sent: SlowlogArgs<'_> = SmallVec::from(&[name.as_bytes(), called, args[1]]);
         sent.extend(keys.iter().map(|key| name_of(key)));
-        sent.extend_from_slice(rest);
+        sent.extend_from_slice_copy(rest);
         Some(sent)
     };
     match spec.run {
@@ -60,7 +60,7 @@ fn client_args<'a>(spec: &Spec, args: &'a [&'a [u8]]) -> Option<SlowlogArgs<'a>>
         ExecKind::Atomic(AtomicCommand::EvalRo) => script("EVAL_RO", false),
         ExecKind::Atomic(AtomicCommand::FCall) => script("FCALL", true),
         ExecKind::Atomic(AtomicCommand::FCallRo) => script("FCALL_RO", true),
-        ExecKind::Atomic(AtomicCommand::Function) => args.get(3..).map(SmallVec::from_slice),
+        ExecKind::Atomic(AtomicCommand::Function) => args.get(3..).map(SmallVec::from),
         ExecKind::Atomic(AtomicCommand::One) => {
             // The step borrows from the argument list, not just the arguments, so slice `args`
             // again.

@@ -16,7 +16,7 @@ use kvorum_value::view::KeyReader;
 #[cold]
 pub(super) fn renew_ttls(
     keys: &dyn KeyReader,
-    mutations: &mut SmallVec<[KeyMutation<'_>; 1]>,
+    mutations: &mut SmallVec<KeyMutation<'_>, 1>,
     dots_at: UnixMs,
 ) {
     for nth in 0..mutations.len() {

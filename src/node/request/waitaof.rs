@@ -317,11 +317,11 @@ impl Executor {
             let link = self.replication.outbox(peer)?;
             link.with_stream(|stream| (stream.appended(), stream.acked(), stream.has_gap()))
         };
-        let mut waiting: SmallVec<[(MemberIndex, u64); 8]> =
+        let mut waiting: SmallVec<(MemberIndex, u64), 8> =
             self.cluster.peers().filter_map(|peer| Some((peer, sent(peer)?.0))).collect();
         let (mut holding, until) = (MemberSet::default(), Instant::now() + ACK_TIMEOUT);
         loop {
-            waiting.retain(|&mut (peer, upto)| match sent(peer) {
+            waiting.retain(|&(peer, upto)| match sent(peer) {
                 Some((_, acked, false)) if acked >= upto => {
                     holding.insert(peer);
                     false
@@ -353,7 +353,7 @@ impl Executor {
             reply.simple(&format!("{me} {holders} {} {linked}", epoch.0));
             let mut batch = node.batch();
             node.begin(&mut batch);
-            batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+            batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from(&reply.bytes[..]));
             // On failure, the requester is answered at its deadline.
             let _ = node.commit_batch(&mut batch).await;
         });

@@ -331,7 +331,7 @@ impl TopologyService {
     pub(crate) fn complete_deferred(&self, reply_to: ReplyTo, reply: &Reply) {
         let mut batch = self.executor.batch();
         self.executor.begin(&mut batch);
-        batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+        batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from(&reply.bytes[..]));
         self.executor.spawn_commit(batch);
     }
 

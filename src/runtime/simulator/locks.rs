@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::pin::pin;
 use std::time::Duration;
 
-use parking_lot::lock_api::{GuardNoSend, RawMutex, RawMutexTimed, RawRwLock};
+use parking_lot::lock_api::{RawMutex, RawMutexTimed, RawRwLock};
 use tokio::sync::Notify;
 
 use crate::lock::MutexGuard;
@@ -59,22 +59,26 @@ pub struct Yielding<L>(L);
 #[allow(unsafe_code)]
 unsafe impl<L: RawMutex> RawMutex for Yielding<L> {
     const INIT: Self = Yielding(L::INIT);
-    type GuardMarker = GuardNoSend;
+    type Guard = L::Guard;
 
-    fn lock(&self) {
-        if !self.0.try_lock() {
-            if_simulated!(retry(|| self.0.try_lock().then_some(())));
-            self.0.lock();
-        }
+    fn lock(&self) -> L::Guard {
+        self.0.try_lock().unwrap_or_else(|| {
+            if_simulated!(retry(|| self.0.try_lock()));
+            self.0.lock()
+        })
     }
 
-    fn try_lock(&self) -> bool {
+    fn try_lock(&self) -> Option<L::Guard> {
         self.0.try_lock()
     }
 
-    unsafe fn unlock(&self) {
+    unsafe fn unlock(&self, guard: L::Guard) {
         // SAFETY: the caller holds it.
-        unsafe { self.0.unlock() }
+        unsafe { self.0.unlock(guard) }
+    }
+
+    fn is_locked(&self) -> bool {
+        self.0.is_locked()
     }
 }
 
@@ -84,14 +88,14 @@ unsafe impl RawMutexTimed for Yielding<parking_lot::RawMutex> {
     type Duration = Duration;
     type Instant = Instant;
 
-    fn try_lock_for(&self, limit: Duration) -> bool {
+    fn try_lock_for(&self, limit: Duration) -> Option<Self::Guard> {
         self.try_lock_until(Instant::after(limit))
     }
 
-    fn try_lock_until(&self, deadline: Instant) -> bool {
+    fn try_lock_until(&self, deadline: Instant) -> Option<Self::Guard> {
         if_simulated!(retry(|| match self.0.try_lock() {
-            true => Some(true),
-            false => (Instant::now() >= deadline).then_some(false),
+            Some(guard) => Some(Some(guard)),
+            None => (Instant::now() >= deadline).then_some(None),
         }));
         self.0.try_lock_until(deadline.0)
     }
@@ -101,41 +105,50 @@ unsafe impl RawMutexTimed for Yielding<parking_lot::RawMutex> {
 #[allow(unsafe_code)]
 unsafe impl<L: RawRwLock> RawRwLock for Yielding<L> {
     const INIT: Self = Yielding(L::INIT);
-    type GuardMarker = GuardNoSend;
+    type SharedGuard = L::SharedGuard;
+    type ExclusiveGuard = L::ExclusiveGuard;
 
-    fn lock_shared(&self) {
+    fn lock_shared(&self) -> L::SharedGuard {
         if !PREEMPTION_MAX.get().is_zero() && fastrand::u8(..16) == 0 {
             thread::sleep(PREEMPTION_MAX.get().mul_f32(fastrand::f32()));
         }
-        if !self.0.try_lock_shared() {
-            if_simulated!(retry(|| self.0.try_lock_shared().then_some(())));
-            self.0.lock_shared();
-        }
+        self.0.try_lock_shared().unwrap_or_else(|| {
+            if_simulated!(retry(|| self.0.try_lock_shared()));
+            self.0.lock_shared()
+        })
     }
 
-    fn try_lock_shared(&self) -> bool {
+    fn try_lock_shared(&self) -> Option<L::SharedGuard> {
         self.0.try_lock_shared()
     }
 
-    unsafe fn unlock_shared(&self) {
+    unsafe fn unlock_shared(&self, guard: L::SharedGuard) {
         // SAFETY: the caller holds it.
-        unsafe { self.0.unlock_shared() }
+        unsafe { self.0.unlock_shared(guard) }
     }
 
-    fn lock_exclusive(&self) {
-        if !self.0.try_lock_exclusive() {
-            if_simulated!(retry(|| self.0.try_lock_exclusive().then_some(())));
-            self.0.lock_exclusive();
-        }
+    fn lock_exclusive(&self) -> L::ExclusiveGuard {
+        self.0.try_lock_exclusive().unwrap_or_else(|| {
+            if_simulated!(retry(|| self.0.try_lock_exclusive()));
+            self.0.lock_exclusive()
+        })
     }
 
-    fn try_lock_exclusive(&self) -> bool {
+    fn try_lock_exclusive(&self) -> Option<L::ExclusiveGuard> {
         self.0.try_lock_exclusive()
     }
 
-    unsafe fn unlock_exclusive(&self) {
+    unsafe fn unlock_exclusive(&self, guard: L::ExclusiveGuard) {
         // SAFETY: the caller holds it.
-        unsafe { self.0.unlock_exclusive() }
+        unsafe { self.0.unlock_exclusive(guard) }
+    }
+
+    fn is_locked(&self) -> bool {
+        self.0.is_locked()
+    }
+
+    fn is_locked_exclusive(&self) -> bool {
+        self.0.is_locked_exclusive()
     }
 }
 

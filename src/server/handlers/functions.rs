@@ -26,16 +26,16 @@ pub(crate) fn as_txn<'a>(
     spec: &Spec,
     args: &[&'a [u8]],
     changes_libraries: bool,
-) -> Option<(&'static Spec, SmallVec<[&'a [u8]; 8]>)> {
+) -> Option<(&'static Spec, SmallVec<&'a [u8], 8>)> {
     let is_own = matches!(spec.run, ExecKind::Session(SessionCommand::Function(_)));
     if !is_own || !(spec.flags.has(Flag::Write) || changes_libraries && reads_libraries(spec)) {
         return None;
     }
     let grows = spec.flags.has(Flag::Denyoom);
     let txn_spec = if grows { &specs::FUNCTION_GROWS } else { &specs::FUNCTION };
-    let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
+    let mut request: SmallVec<&[u8], 8> = SmallVec::new();
     request.extend([txn_spec.name.as_bytes(), b"1", &LIBRARIES_KEY]);
-    request.extend_from_slice(args);
+    request.extend_from_slice_copy(args);
     Some((txn_spec, request))
 }
 

@@ -74,7 +74,7 @@ async fn serve(
             Ok(reply) => value::encode(&reply, &mut out),
             Err(line) => out.error(line),
         }
-        if replies.fill(call.position, ReplyBytes::from_slice(&out.bytes)) {
+        if replies.fill(call.position, ReplyBytes::from(&out.bytes[..])) {
             replies.wake();
         }
     }

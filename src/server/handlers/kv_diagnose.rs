@@ -45,7 +45,7 @@ pub(super) fn run(server: &Server, session: &mut Session) {
         let reports = others.iter().map(|bytes| &bytes[..]).chain([&own[..]]);
         let mut out = Reply::new(protocol);
         write_problems(&node, reports.filter_map(read_report).collect(), &mut out);
-        if replies.fill(position, ReplyBytes::from_slice(&out.bytes)) {
+        if replies.fill(position, ReplyBytes::from(&out.bytes[..])) {
             replies.wake();
         }
     });

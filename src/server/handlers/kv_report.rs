@@ -134,7 +134,7 @@ pub(crate) fn run(server: &Server, session: &mut Session, what: Report, args: &[
         });
         let mut out = Reply::new(protocol);
         value::encode(&RespValue::Map(reports), &mut out);
-        if replies.fill(position, ReplyBytes::from_slice(&out.bytes)) {
+        if replies.fill(position, ReplyBytes::from(&out.bytes[..])) {
             replies.wake();
         }
     });

@@ -229,7 +229,7 @@ impl DeferredReply {
     fn fill(&self, write: impl FnOnce(&mut Reply)) {
         let mut reply = Reply::new(Protocol::Resp2);
         write(&mut reply);
-        if self.replies.fill(self.position, ReplyBytes::from_slice(&reply.bytes)) {
+        if self.replies.fill(self.position, ReplyBytes::from(&reply.bytes[..])) {
             self.replies.wake();
         }
     }

@@ -155,7 +155,7 @@ pub(crate) struct ResolvedScript {
     digest: Option<[u8; DIGEST_LEN]>,
     text: Bytes,
     is_function: bool,
-    scope: [SmallVec<[u8; 16]>; 2],
+    scope: [SmallVec<u8, 16>; 2],
     /// The number of its keys.
     key_count: usize,
 }

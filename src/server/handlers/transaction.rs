@@ -257,7 +257,7 @@ impl Session {
         let from = self.multi.watched.begin(keys.iter().copied());
         self.client.watched.fetch_add(keys.len() as u32, Ordering::Relaxed);
         let count = keys.len().to_string();
-        let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
+        let mut request: SmallVec<&[u8], 8> = SmallVec::new();
         request.extend([specs::WATCH.name.as_bytes(), count.as_bytes()]);
         request.extend(keys);
         let watched = self.multi.watched.clone();

@@ -120,7 +120,7 @@ impl Session {
         loop {
             let (position, routes_version) = (returned.position(), server.node.cluster.version());
             if let Some(denial) = returned.with(|request| self.denial_of(server, request)) {
-                self.replies.fill(position, ReplyBytes::from_slice(&denial.bytes));
+                self.replies.fill(position, ReplyBytes::from(&denial.bytes[..]));
                 self.replies.wake();
             } else {
                 let (batch, replies) = (&mut self.batch, &self.replies);

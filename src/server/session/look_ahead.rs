@@ -33,9 +33,9 @@ pub(crate) struct ScannedRequest<'a> {
 #[derive(Default)]
 pub(super) struct LookAhead<'b> {
     /// The arguments of all of them.
-    args: SmallVec<[&'b [u8]; 8 * LOOK_AHEAD]>,
+    args: SmallVec<&'b [u8], { 8 * LOOK_AHEAD }>,
     /// Each request without its arguments, and their number.
-    requests: SmallVec<[(ScannedRequest<'b>, usize); LOOK_AHEAD]>,
+    requests: SmallVec<(ScannedRequest<'b>, usize), LOOK_AHEAD>,
     /// The command that follows them, if it is known.
     following: Option<&'static Spec>,
     /// Bytes of blank lines after the last request.
@@ -182,7 +182,7 @@ impl<'b> LookAhead<'b> {
                 _ => None,
             }
         };
-        let elements: SmallVec<[_; LOOK_AHEAD]> = self.requests().map_while(element_of).collect();
+        let elements: SmallVec<_, LOOK_AHEAD> = self.requests().map_while(element_of).collect();
         if elements.len() > 1 {
             router.locator.prefetch_elements(key, &elements);
         }

@@ -57,7 +57,7 @@ pub(crate) enum StopReason {
 }
 
 /// The arguments of one request, borrowed from the connection's input.
-pub(crate) type Arguments<'b> = SmallVec<[&'b [u8]; 8]>;
+pub(crate) type Arguments<'b> = SmallVec<&'b [u8], 8>;
 
 impl Session {
     /// Runs every complete request of `input`; nothing is awaited.

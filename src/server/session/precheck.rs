@@ -86,7 +86,7 @@ impl Session {
             return None;
         }
         let (mut scanner, limits) = (RequestScanner::new(), self.limits());
-        let (mut keys, mut requests) = (SmallVec::<[&[u8]; 32]>::new(), 0);
+        let (mut keys, mut requests) = (SmallVec::<&[u8], 32>::new(), 0);
         while requests < PRECHECKED_MAX && input.first() == Some(&b'*') {
             let Ok(Some(length)) = scanner.scan(input, &limits) else { break };
             let args: Arguments<'_> = scanner.arguments().ranges().map(|at| &input[at]).collect();

@@ -296,7 +296,7 @@ impl VnodeWrite<'_> {
         found.iter().for_each(|&at| {
             self.table.block_at(at).into_iter().for_each(|block| prefetch_start(block))
         });
-        let (mut large, mut small) = (None, SmallVec::<[usize; 2 * KEYS_PER_LOCK]>::new());
+        let (mut large, mut small) = (None, SmallVec::<usize, { 2 * KEYS_PER_LOCK }>::new());
         for &at in found {
             match self
                 .table
@@ -326,7 +326,7 @@ impl VnodeWrite<'_> {
     fn append_states(&mut self, found: &[usize]) -> usize {
         let (vnode, generation) = (self.journal.vnode, self.generation());
         let mut frames = BytesMut::with_capacity(FRAME_SIZE_ESTIMATE * found.len());
-        let (mut ends, mut bytes) = (SmallVec::<[usize; KEYS_PER_LOCK]>::new(), 0);
+        let (mut ends, mut bytes) = (SmallVec::<usize, KEYS_PER_LOCK>::new(), 0);
         for &at in found {
             let block = self.table.block_at(at).expect("the bucket is occupied");
             if block.is_located() || block.size() > SHORT_SIZE_MAX {

@@ -139,7 +139,7 @@ impl ScanBatch {
             let key = |one: &u32| {
                 (VnodeId((one >> 16) as u16), self.frames[(one & 0xFFFF) as usize].hash)
             };
-            let keys: SmallVec<[_; LOCKED_FRAMES_MAX]> =
+            let keys: SmallVec<_, LOCKED_FRAMES_MAX> =
                 self.order[self.prefetched..].iter().take(LOCKED_FRAMES_MAX).map(key).collect();
             store.prefetch(&keys, false);
             self.prefetched += keys.len();
@@ -147,7 +147,7 @@ impl ScanBatch {
     }
 
     /// The next frames of one vnode, as many as may be checked in one lock acquisition.
-    fn next_run(&self) -> (VnodeId, SmallVec<[FrameRef; LOCKED_FRAMES_MAX]>) {
+    fn next_run(&self) -> (VnodeId, SmallVec<FrameRef, LOCKED_FRAMES_MAX>) {
         let rest = &self.order[self.next..];
         let (vnode, mut bytes) = (rest[0] >> 16, 0);
         let mut run = SmallVec::new();

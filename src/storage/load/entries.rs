@@ -53,8 +53,8 @@ impl Store {
         let malformed = WireError::Malformed("frame of an entry");
         let log = self.log().ok_or(malformed)?;
         while !frames.is_empty() {
-            let mut batch = SmallVec::<[(WalFrameHeader, &[u8]); BATCH_FRAMES]>::new();
-            let mut keys = SmallVec::<[(VnodeId, u64); BATCH_FRAMES]>::new();
+            let mut batch = SmallVec::<(WalFrameHeader, &[u8]), BATCH_FRAMES>::new();
+            let mut keys = SmallVec::<(VnodeId, u64), BATCH_FRAMES>::new();
             while batch.len() < BATCH_FRAMES && !frames.is_empty() {
                 let (header, frame) = take_frame(&mut frames, vnodes).ok_or(malformed)?;
                 let key = decode_key(&frame[HEADER_SIZE..])

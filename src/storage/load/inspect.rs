@@ -450,7 +450,7 @@ pub(super) fn check(kind: FrameKind, payload: &[u8]) -> Result<(), WireError> {
 // ---- live frames ----
 
 /// Bytes of a key's frames that a replay would need, by segment.
-type LiveBytesBySegment = SmallVec<[(u32, u32); 2]>;
+type LiveBytesBySegment = SmallVec<(u32, u32), 2>;
 
 /// Tracks which frames of a lane are still needed, per key.
 #[derive(Default)]

@@ -95,7 +95,7 @@ pub struct Options {
 
 /// Per lane, the position up to which the log must be committed before a batch may be acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct CommitPoint(SmallVec<[u64; 4]>);
+pub struct CommitPoint(SmallVec<u64, 4>);
 
 impl CommitPoint {
     /// Resets all positions.

@@ -123,7 +123,7 @@ impl VnodeWrite<'_> {
             let VnodeState { expiry_index, gc, .. } = &mut *self.vnode;
             let take = || expiry_index.take(due).or_else(|| gc.take_overdue(due));
             let room = PREFETCH_BATCH.min(limit - expired.len());
-            let hashes: SmallVec<[u64; PREFETCH_BATCH]> = iter::from_fn(take).take(room).collect();
+            let hashes: SmallVec<u64, PREFETCH_BATCH> = iter::from_fn(take).take(room).collect();
             if hashes.is_empty() {
                 break;
             }

@@ -82,7 +82,7 @@ impl FlushSurvivors {
 
 /// The flush markers of a vnode.
 #[derive(Debug, Default)]
-pub(super) struct FlushMarkers(SmallVec<[(FlushScope, CausalContext); 1]>);
+pub(super) struct FlushMarkers(SmallVec<(FlushScope, CausalContext), 1>);
 
 impl FlushMarkers {
     /// The context of the flushed writes in `key`'s database; `None` if no marker applies.
@@ -112,11 +112,11 @@ impl FlushMarkers {
 #[derive(Debug, Default)]
 pub(super) struct FlushSummary {
     /// Each actor's last write since the vnode was empty.
-    last: SmallVec<[Dot; 2]>,
+    last: SmallVec<Dot, 2>,
     /// Whether `last` may be missing writes.
     is_incomplete: bool,
     /// Hashes of Kvorum's internal keys.
-    internal: SmallVec<[u64; 1]>,
+    internal: SmallVec<u64, 1>,
     /// Number of keys in databases other than the first.
     in_other_databases: usize,
 }

@@ -438,9 +438,9 @@ impl VnodeWrite<'_> {
     fn take_batch(
         &mut self,
         take: fn(&mut VnodeGc) -> Option<u64>,
-    ) -> SmallVec<[u64; PREFETCH_BATCH]> {
+    ) -> SmallVec<u64, PREFETCH_BATCH> {
         let waiting = iter::from_fn(|| take(&mut self.vnode.gc));
-        let hashes: SmallVec<_> = waiting.take(PREFETCH_BATCH).collect();
+        let hashes: SmallVec<_, _> = waiting.take(PREFETCH_BATCH).collect();
         self.table.prefetch_blocks(&hashes);
         hashes
     }

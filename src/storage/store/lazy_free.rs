@@ -41,8 +41,7 @@ impl Store {
         // Do not hold the queue's lock while freeing, or a flush would wait for it.
         let Some(mut blocks) = self.lazy_free.0.lock().pop() else { return false };
         for _ in 0..FREE_BATCH_SIZE / PREFETCH_BATCH {
-            let batch: SmallVec<[_; PREFETCH_BATCH]> =
-                blocks.by_ref().take(PREFETCH_BATCH).collect();
+            let batch: SmallVec<_, PREFETCH_BATCH> = blocks.by_ref().take(PREFETCH_BATCH).collect();
             if batch.is_empty() {
                 return true;
             }

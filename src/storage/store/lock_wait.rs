@@ -40,7 +40,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(5);
 const POLLS_BEFORE_PRIORITY: usize = 8;
 
 /// The vnodes that a busy script has locked so far.
-pub type BusyVnodes = Arc<Mutex<SmallVec<[VnodeId; 4]>>>;
+pub type BusyVnodes = Arc<Mutex<SmallVec<VnodeId, 4>>>;
 
 /// The running scripts, and the waiters that know of none.
 #[derive(Debug, Default)]

@@ -112,7 +112,7 @@ use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::VnodeId;
@@ -674,9 +674,9 @@ impl Store {
     }
 
     /// One vnode's key counts by database. Empty databases other than the first are omitted.
-    pub fn databases(&self, vnode: VnodeId) -> SmallVec<[(Database, KeyCounts); 1]> {
+    pub fn databases(&self, vnode: VnodeId) -> SmallVec<(Database, KeyCounts), 1> {
         let state = self.state(vnode);
-        let mut all = smallvec![(Database::FIRST, state.first_database())];
+        let mut all = SmallVec::inline([(Database::FIRST, state.first_database())]);
         all.extend(state.other_databases.iter().map(|(&database, &keys)| (database, keys)));
         all
     }

@@ -35,7 +35,7 @@ use super::vnode_write::{LoggableRecord, VnodeWrite};
 /// that they are consistent.
 #[derive(Debug)]
 pub struct KeySnapshot {
-    keys: SmallVec<[SnapshotEntry; 3]>,
+    keys: SmallVec<SnapshotEntry, 3>,
     seed: HashSeed,
     forked_at: Hlc,
     token_signer: TokenSigner,

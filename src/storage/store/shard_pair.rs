@@ -333,7 +333,7 @@ pub(super) fn rehash(
     shards: impl IntoIterator<Item = Shard>,
     mut put: impl FnMut(u64, TableSlot),
 ) {
-    let mut batch: SmallVec<[TableSlot; REHASH_BATCH]> = SmallVec::new();
+    let mut batch: SmallVec<TableSlot, REHASH_BATCH> = SmallVec::new();
     for mut slots in shards.into_iter().map(Shard::into_iter) {
         while slots.len() > 0 {
             batch.extend(slots.by_ref().take(REHASH_BATCH));

@@ -59,7 +59,7 @@ impl VnodeWrite<'_> {
             return false;
         }
         let PackedBytes { raw_len, lz4, bytes } = plain.value;
-        let bytes = &SmallVec::<[u8; 128]>::from_slice(bytes);
+        let bytes = &SmallVec::<u8, 128>::from(bytes);
         let expire = at.map_or(Expire::Clear, Expire::At);
         self.put_packed(hash, key, PackedBytes { raw_len, lz4, bytes }, expire, dot, out)
     }

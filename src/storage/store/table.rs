@@ -329,7 +329,7 @@ impl<S: Deref<Target = Shard>, T: Deref<Target = TableState>> VnodeTable<S, T> {
         wanted: impl Fn(u8) -> bool,
         mut visit: impl FnMut(&'a Block),
     ) {
-        let mut batch: SmallVec<[&Block; PREFETCH_BATCH]> = SmallVec::new();
+        let mut batch: SmallVec<&Block, PREFETCH_BATCH> = SmallVec::new();
         for pair in self.pairs(&wanted) {
             let mut all = pair.blocks().filter(|block| wanted(block.tag()));
             loop {

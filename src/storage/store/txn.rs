@@ -485,7 +485,7 @@ impl<'a> TxnGuard<'a> {
     }
 
     /// Takes the list of keys whose values were requested but are not in memory.
-    pub fn missing(&self) -> SmallVec<[Vec<u8>; 1]> {
+    pub fn missing(&self) -> SmallVec<Vec<u8>, 1> {
         self.missing.take()
     }
 
@@ -636,7 +636,7 @@ impl VnodeWrite<'_> {
 }
 
 /// The encoded [receipt](crate::log::entries) of a command; empty if it has none.
-pub type ReceiptBytes = SmallVec<[u8; 64]>;
+pub type ReceiptBytes = SmallVec<u8, 64>;
 
 /// Logs the changes that `act` makes to one vnode atomically, with the receipt that it writes.
 ///
@@ -719,11 +719,11 @@ fn relocate_block(
 
 /// Maps staged offsets to final log positions, as runs: the staged offset where each starts, and
 /// its position.
-struct PositionMap(SmallVec<[(u32, LogPosition); 1]>);
+struct PositionMap(SmallVec<(u32, LogPosition), 1>);
 
 impl PositionMap {
     fn all(to: LogPosition) -> PositionMap {
-        PositionMap(SmallVec::from_elem((0, to), 1))
+        PositionMap(SmallVec::inline([(0, to)]))
     }
 
     /// Groups frames by lane, and appends each group.

@@ -209,7 +209,7 @@ impl<'a> VnodeRead<'a> {
     }
 
     /// Takes the list of keys whose values were requested but are not in memory.
-    pub fn missing(&self) -> SmallVec<[Vec<u8>; 1]> {
+    pub fn missing(&self) -> SmallVec<Vec<u8>, 1> {
         self.missing.take()
     }
 

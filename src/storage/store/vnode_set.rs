@@ -26,16 +26,18 @@ const SHORT_READ_VNODES_MAX: usize = 16;
 /// reading the keys.
 pub struct VnodeSet {
     /// For each 64 vnodes, their bits and the number of members before them.
-    words: SmallVec<[(u64, usize); 8]>,
-    ascending: SmallVec<[VnodeId; 32]>,
+    words: SmallVec<(u64, usize), 8>,
+    ascending: SmallVec<VnodeId, 32>,
 }
 
 impl VnodeSet {
     /// The set of these vnodes, which are all below `end`.
     pub fn new(vnodes: impl Iterator<Item = VnodeId>, end: u16) -> VnodeSet {
-        let mut words =
-            SmallVec::<[(u64, usize); 8]>::from_elem((0, 0), usize::from(end).div_ceil(64));
-        let (all, mut ascending) = (words.as_mut_slice(), SmallVec::<[VnodeId; 32]>::new());
+        let mut words = SmallVec::<(u64, usize), 8>::from_iter(std::iter::repeat_n(
+            (0, 0),
+            usize::from(end).div_ceil(64),
+        ));
+        let (all, mut ascending) = (words.as_mut_slice(), SmallVec::<VnodeId, 32>::new());
         vnodes.for_each(|vnode| all[vnode.index() / 64].0 |= 1 << (vnode.0 % 64));
         for (nth, (bits, before)) in all.iter_mut().enumerate() {
             *before = ascending.len();

@@ -256,7 +256,7 @@ impl VnodeWrite<'_> {
     }
 
     /// Takes the list of keys whose values were requested but are not in memory.
-    pub fn missing(&self) -> SmallVec<[Vec<u8>; 1]> {
+    pub fn missing(&self) -> SmallVec<Vec<u8>, 1> {
         self.missing.take()
     }
 

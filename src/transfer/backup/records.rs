@@ -137,7 +137,7 @@ impl<F: FnMut(KeyBlock) -> io::Result<()>> KeyEncoder<F> {
             _ => collections.iter().filter(|one| one.kind() == kind).count(),
         };
         let kinds = entry.kinds(now).into_iter();
-        let kinds: SmallVec<[_; 4]> =
+        let kinds: SmallVec<_, 4> =
             kinds.flat_map(|kind| std::iter::repeat_n(kind, count(kind))).collect();
         self.put_key(stored, &kinds, entry.visible(now).and_then(|(_, at)| at));
         let (mut strings, mut collections) = (strings.iter(), collections.iter());

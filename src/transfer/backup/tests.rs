@@ -65,7 +65,7 @@ fn keys_have_their_layout_and_invisible_ones_are_left_out() {
         b"\x01\x02\x03\x01h\x00\x01\x01f\x01v\x00\x00",
         b"\x01\x04\x00\x01z\x00\x01\x01m\x40\x00",
     ];
-    assert_eq!(lz4_flex::decompress_size_prepended(compressed).unwrap(), expected.concat());
+    assert_eq!(lz4_flex::block::decompress_size_prepended(compressed).unwrap(), expected.concat());
 }
 
 #[test]

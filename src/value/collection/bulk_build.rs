@@ -157,7 +157,7 @@ impl Collection {
     /// Gives the elements of a [fresh copy](Collection::copy_without_dots) consecutive dots
     /// starting at `first`.
     pub(crate) fn assign_dots(&mut self, first: Dot) {
-        self.actors = SmallVec::from_slice(&[first.actor]);
+        self.actors = SmallVec::from(&[first.actor]);
         self.chunks.for_each_mut(|leaf| leaf.hlc += first.hlc.0);
     }
 }

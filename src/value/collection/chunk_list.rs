@@ -46,7 +46,7 @@ const PAGE_MEMORY_MAX: Threshold = Threshold { product: 36 << 10, tests: 4 << 10
 const SUM_BLOCK_LEN: usize = 64;
 
 /// One item per lookup in a batched search.
-pub(crate) type BatchVec<T> = SmallVec<[T; 32]>;
+pub(crate) type BatchVec<T> = SmallVec<T, 32>;
 
 /// A short sequence of elements.
 pub(super) trait ElementRun {
@@ -364,7 +364,7 @@ impl<R: PagedRun> ChunkList<R> {
 
     /// The first position in each key's chunk. Prefetches the chunk headers.
     fn chunks_of(&self, keys: &[u64]) -> BatchVec<ChunkPosition> {
-        let mut positions = BatchVec::from_elem(self.first(), keys.len());
+        let mut positions = BatchVec::from_iter(std::iter::repeat_n(self.first(), keys.len()));
         let mut left = self.lower_bounds.len();
         while left > 1 {
             let half = left / 2;
@@ -677,7 +677,7 @@ impl<R: PagedRun> ChunkList<R> {
         head_of: impl Fn(&R) -> Option<R>,
     ) -> Option<()> {
         let mut rest = self.chunks[at].loaded()?;
-        let mut written = SmallVec::<[(u64, usize, Chunk<R>); 1]>::new();
+        let mut written = SmallVec::<(u64, usize, Chunk<R>), 1>::new();
         while !rest.is_empty() {
             let pages = memory_of(rest).div_ceil(PAGE_MEMORY_MAX.get()).max(1);
             let runs = rest.split_off(..rest.len().div_ceil(pages))?;

@@ -89,7 +89,7 @@ impl Collection {
         let was_small = self.only_leaf().is_some();
         let leaf = self.chunks.run(position);
         let size = leaf.bytes.len();
-        let parts: SmallVec<[Leaf; 2]> = match (self.kind, was_small) {
+        let parts: SmallVec<Leaf, 2> = match (self.kind, was_small) {
             // A list that grows at its end leaves full leaves behind.
             (ValueKind::List | ValueKind::Stream, false) if grew_at_end => {
                 split_by_size(leaf, self.leaf_context(), LEAF_SIZE_MAX - 1).into()

@@ -108,7 +108,7 @@ pub(super) enum Trust {
 pub(super) struct Collection {
     kind: ValueKind,
     seed: HashSeed,
-    actors: SmallVec<[Actor; 4]>,
+    actors: SmallVec<Actor, 4>,
     chunks: ChunkList<Leaf>,
     score_index: Option<Box<ScoreIndex>>,
     owner_index: Option<Box<OwnerIndex>>,
@@ -659,7 +659,7 @@ impl Collection {
         let is_valid = self.all_items(|item| {
             let rises = last.as_ref().is_none_or(|last| &last[..] < item.name.bytes());
             if self.kind.is_ordered_by_name() && self.len() > 1 {
-                last = Some(OwnedName::from_slice(item.name.bytes()));
+                last = Some(OwnedName::from(item.name.bytes()));
             }
             rises
                 && match &item.cell {

@@ -65,7 +65,7 @@ impl Collection {
             let count = if chunk == position.chunk() { position.run() + 1 } else { leaves.len() };
             for leaf in leaves[..count].iter().rev() {
                 let items = leaf.items(self.leaf_context()).map(|(_, item)| item);
-                let items: SmallVec<[_; 16]> = items.take_while(is_before).collect();
+                let items: SmallVec<_, 16> = items.take_while(is_before).collect();
                 if !items.iter().rev().all(|item| visit(item.name.bytes(), &item.cell)) {
                     return;
                 }

@@ -26,9 +26,7 @@ pub(crate) fn range_ends(all: &Collection, indexes: &Range<usize>) -> [SortKey; 
     if all.kind != ValueKind::Zset || all.is_large() {
         return ends.map(|index| all.sort_key_at(index));
     }
-    all.small_elements()
-        .range_ends(indexes)
-        .map(|(score, name)| (score, OwnedName::from_slice(name)))
+    all.small_elements().range_ends(indexes).map(|(score, name)| (score, OwnedName::from(name)))
 }
 
 impl Collection {
@@ -37,7 +35,7 @@ impl Collection {
         let mut found = None;
         self.for_each_ranked(index..index + 1, |name, cell| {
             let score = if self.kind == ValueKind::Zset { score_of(cell) } else { 0.0 };
-            found = Some((score, OwnedName::from_slice(name)));
+            found = Some((score, OwnedName::from(name)));
         });
         found.expect("the index is within the collection")
     }
@@ -73,7 +71,7 @@ impl Collection {
             let (mut names, mut left) =
                 (Vec::new(), (indexes.start..indexes.end.min(self.len())).len());
             return self.for_each_member(indexes, |name| {
-                names.push(OwnedName::from_slice(name));
+                names.push(OwnedName::from(name));
                 left -= 1;
                 if left % BATCH_LEN == 0 {
                     self.prefetch(names.iter().map(|name| &name[..]));
@@ -127,7 +125,7 @@ impl Collection {
         let mut names: Vec<OwnedName> = Vec::with_capacity(BATCH_LEN);
         for done in (0..indexes.len()).step_by(BATCH_LEN) {
             let batch = indexes.start..indexes.start + BATCH_LEN.min(indexes.len() - done);
-            self.for_each_member(batch, |name| names.push(OwnedName::from_slice(name)));
+            self.for_each_member(batch, |name| names.push(OwnedName::from(name)));
             self.prefetch(names.iter().map(|name| &name[..]));
             remove_adjacent_members(self, indexes.start, &names, &mut visit);
             names.clear();

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::element::position_in_steps;
 use kvorum_base::hash::HashSeed;
@@ -90,11 +90,11 @@ pub(super) fn halve_by_hash(
     leaf: &Leaf,
     context: LeafContext<'_>,
     seed: HashSeed,
-) -> SmallVec<[Leaf; 2]> {
-    let mut runs: SmallVec<[(u64, Range<usize>); 32]> = SmallVec::new();
+) -> SmallVec<Leaf, 2> {
+    let mut runs: SmallVec<(u64, Range<usize>), 32> = SmallVec::new();
     leaf.for_each_name(context.kind, |name, run| runs.push((seed.hash_key(name), run)));
     let middle = middle_hash(&runs, leaf.bytes.len() / 2);
-    let Some(middle) = middle else { return smallvec![leaf.clone()] };
+    let Some(middle) = middle else { return SmallVec::inline([leaf.clone()]) };
     let half = |is_upper: bool| {
         let is_here = |(hash, _): &&(u64, Range<usize>)| (*hash >= middle) == is_upper;
         let here = || runs.iter().filter(is_here).map(|(_, run)| &leaf.bytes[run.clone()]);
@@ -103,12 +103,12 @@ pub(super) fn halve_by_hash(
         here().for_each(|bytes| half.append(bytes));
         half
     };
-    smallvec![half(false), half(true)]
+    SmallVec::inline([half(false), half(true)])
 }
 
 /// The hash that divides byte runs so that about `size` bytes are below it and some are above.
 fn middle_hash(runs: &[(u64, Range<usize>)], size: usize) -> Option<u64> {
-    let mut sizes: SmallVec<[(u64, usize); 32]> =
+    let mut sizes: SmallVec<(u64, usize), 32> =
         runs.iter().map(|(hash, run)| (*hash, run.len())).collect();
     sizes.sort_unstable_by_key(|(hash, _)| *hash);
     let (mut below, mut middle) = (0, None);

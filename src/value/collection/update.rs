@@ -154,14 +154,14 @@ impl Collection {
     /// The name for an element that `dot` pushes at the front or back of a list.
     pub(crate) fn name_for_push(&self, first: bool, dot: Dot) -> Result<OwnedName, NameTooLong> {
         if self.is_empty() {
-            return Ok(OwnedName::from_slice(&list_name(FIRST_STEP, dot)));
+            return Ok(OwnedName::from(&list_name(FIRST_STEP, dot)));
         }
         let position = if first { self.chunks.first() } else { self.chunks.last() };
         let (leaf, at) = (self.chunks.run(position), if first { 0 } else { self.last_offset() });
         if let Some(step) = leaf.list_position(at) {
             let step = if first { step.checked_sub(1) } else { step.checked_add(1) };
             if let Some(step) = step {
-                return Ok(OwnedName::from_slice(&list_name(step, dot)));
+                return Ok(OwnedName::from(&list_name(step, dot)));
             }
         }
         let end = leaf.item(self.leaf_context(), at).name;
@@ -241,7 +241,7 @@ impl Collection {
     pub(crate) fn pop(&mut self, first: bool, replaced: &mut Vec<Dot>) -> OwnedName {
         let (position, at) = self.locate_pop(first);
         let item = self.chunks.run(position).item(self.leaf_context(), at);
-        let name = OwnedName::from_slice(item.name.bytes());
+        let name = OwnedName::from(item.name.bytes());
         for_each_cell_dot(&item.cell, |dot| replaced.push(dot));
         self.put(&name, &self.place_of(position, at, &item), &CellUpdate::Remove);
         name

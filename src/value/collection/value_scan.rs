@@ -49,7 +49,7 @@ impl<'a> LeafView<'a> {
         count: usize,
         visit: ValueVisitor<'_>,
     ) -> Option<()> {
-        let mut offsets = SmallVec::<[usize; 32]>::with_capacity(count);
+        let mut offsets = SmallVec::<usize, 32>::with_capacity(count);
         let next = |&at: &usize| (at < self.bytes.len()).then(|| self.skip(context.kind, at, 1));
         offsets.extend(std::iter::successors(Some(0), next).take(count));
         offsets.iter().rev().try_for_each(|&at| visit(&self.text(context, at).0).then_some(()))

@@ -78,7 +78,7 @@ impl StoredMark {
 pub struct GroupProgress {
     name: OwnedName,
     /// At least one.
-    marks: SmallVec<[StoredMark; 1]>,
+    marks: SmallVec<StoredMark, 1>,
 }
 
 impl StreamView<'_> {
@@ -88,10 +88,10 @@ impl StreamView<'_> {
         self.scan(&prefix, &prefix, |name, cell| {
             // A malformed mark claims nothing.
             let mark = ProgressMark::decode_or_default(&text_of(cell));
-            marks.push(StoredMark { name: OwnedName::from_slice(name), dot: dot_of(cell), mark });
+            marks.push(StoredMark { name: OwnedName::from(name), dot: dot_of(cell), mark });
             true
         });
-        (!marks.is_empty()).then(|| GroupProgress { name: OwnedName::from_slice(group), marks })
+        (!marks.is_empty()).then(|| GroupProgress { name: OwnedName::from(group), marks })
     }
 
     /// Whether there is such a group.

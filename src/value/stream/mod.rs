@@ -103,10 +103,10 @@ impl<'v> StreamView<'v> {
     }
 
     /// The names that start with `prefix`.
-    fn names_with(self, prefix: &[u8]) -> SmallVec<[OwnedName; 1]> {
+    fn names_with(self, prefix: &[u8]) -> SmallVec<OwnedName, 1> {
         let mut names = SmallVec::new();
         self.scan(prefix, prefix, |name, _| {
-            names.push(OwnedName::from_slice(name));
+            names.push(OwnedName::from(name));
             true
         });
         names
@@ -118,7 +118,7 @@ impl<'v> StreamView<'v> {
 
     /// The number of elements whose names are less than `name`.
     fn index_of(self, name: &[u8]) -> usize {
-        let place = (0.0, OwnedName::from_slice(name));
+        let place = (0.0, OwnedName::from(name));
         self.collection.map_or(0, |collection| collection.count_up_to(&place, false))
     }
 

@@ -48,9 +48,9 @@ pub(crate) fn with_dot(name: &[u8], dot: Dot) -> OwnedName {
     let mut suffix = [0; DOT_SIZE];
     suffix[..8].copy_from_slice(&dot.hlc.0.to_be_bytes());
     suffix[8..].copy_from_slice(&dot.actor.0.to_be_bytes());
-    let mut stored = OwnedName::from_slice(name);
+    let mut stored = OwnedName::from(name);
     if has_dot(name) {
-        stored.extend_from_slice(&suffix);
+        stored.extend_from_slice_copy(&suffix);
     }
     stored
 }
@@ -63,10 +63,10 @@ pub(super) fn without_dot(name: &[u8]) -> &[u8] {
 /// The name of the entries with this id, without a dot.
 pub(super) fn entry(id: StreamId) -> OwnedName {
     let (ms, seq) = if id.ms < MS_MAX { (id.ms, id.seq.min(SEQ_MAX)) } else { (MS_MAX, SEQ_MAX) };
-    let mut name = OwnedName::from_slice(&(1 << 63 | ms << SEQ_BITS | seq).to_be_bytes());
-    name.extend_from_slice(&u32::from(seq == SEQ_MAX).to_be_bytes());
+    let mut name = OwnedName::from(&(1 << 63 | ms << SEQ_BITS | seq).to_be_bytes());
+    name.extend_from_slice_copy(&u32::from(seq == SEQ_MAX).to_be_bytes());
     if unlikely!(seq == SEQ_MAX) {
-        name.extend_from_slice(&id.to_sortable());
+        name.extend_from_slice_copy(&id.to_sortable());
     }
     name
 }
@@ -81,14 +81,14 @@ pub(super) fn entry_id(name: &[u8]) -> Option<StreamId> {
 }
 
 pub(super) fn author(actor: Actor) -> OwnedName {
-    let mut name = OwnedName::from_slice(&[AUTHOR]);
-    name.extend_from_slice(&actor.0.to_be_bytes());
+    let mut name = OwnedName::from(&[AUTHOR]);
+    name.extend_from_slice_copy(&actor.0.to_be_bytes());
     name
 }
 
 /// The prefix of a group's names in a section.
 pub(super) fn of_group(section: u8, group: &[u8]) -> OwnedName {
-    let mut name = OwnedName::from_slice(&[section]);
+    let mut name = OwnedName::from(&[section]);
     push_text(&mut name, group);
     name
 }
@@ -101,7 +101,7 @@ pub(super) fn consumer(group: &[u8], consumer: &[u8]) -> OwnedName {
 
 pub(super) fn pending(group: &[u8], id: StreamId) -> OwnedName {
     let mut name = of_group(PENDING, group);
-    name.extend_from_slice(&id.to_sortable());
+    name.extend_from_slice_copy(&id.to_sortable());
     name
 }
 
@@ -109,16 +109,16 @@ pub(super) fn pending(group: &[u8], id: StreamId) -> OwnedName {
 pub(super) fn push_text(name: &mut OwnedName, text: &[u8]) {
     for (nth, piece) in text.split(|&byte| byte == 0).enumerate() {
         if nth > 0 {
-            name.extend_from_slice(&[0, u8::MAX]);
+            name.extend_from_slice_copy(&[0, u8::MAX]);
         }
-        name.extend_from_slice(piece);
+        name.extend_from_slice_copy(piece);
     }
-    name.extend_from_slice(&[0, 1]);
+    name.extend_from_slice_copy(&[0, 1]);
 }
 
 /// The least name above all that start with `prefix`, which ends with a text.
 pub(super) fn end_of(prefix: &[u8]) -> OwnedName {
-    let mut end = OwnedName::from_slice(prefix);
+    let mut end = OwnedName::from(prefix);
     end[prefix.len() - 1] += 1;
     end
 }

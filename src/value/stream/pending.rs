@@ -44,11 +44,11 @@ pub(crate) fn owner_key(name: &[u8], value: &[u8]) -> OwnedName {
     let delivery = PendingDelivery::decode_or_default(value);
     let (group, id) = name.split_at(name.len().saturating_sub(size_of::<u128>()));
     let mut key = OwnedName::with_capacity(name.len() + value.len() + 2 * size_of::<u64>());
-    key.extend_from_slice(group);
+    key.extend_from_slice_copy(group);
     name::push_text(&mut key, &delivery.consumer);
-    key.extend_from_slice(id);
-    key.extend_from_slice(&delivery.delivered_at.0.to_be_bytes());
-    key.extend_from_slice(&delivery.count.to_be_bytes());
+    key.extend_from_slice_copy(id);
+    key.extend_from_slice_copy(&delivery.delivered_at.0.to_be_bytes());
+    key.extend_from_slice_copy(&delivery.count.to_be_bytes());
     key
 }
 

@@ -154,7 +154,7 @@ pub struct PendingDelivery {
     /// How often it was delivered.
     pub count: u64,
     /// Its owner.
-    pub consumer: SmallVec<[u8; 48]>,
+    pub consumer: SmallVec<u8, 48>,
 }
 
 impl StreamRecord for PendingDelivery {
@@ -166,7 +166,7 @@ impl StreamRecord for PendingDelivery {
 
     fn read(cursor: &mut Cursor<'_>) -> Result<PendingDelivery, WireError> {
         let (delivered_at, count) = (UnixMs(cursor.varint()?), cursor.varint()?);
-        let consumer = SmallVec::from_slice(cursor.take(cursor.rest().len())?);
+        let consumer = SmallVec::from(cursor.take(cursor.rest().len())?);
         Ok(PendingDelivery { delivered_at, count, consumer })
     }
 }
@@ -203,7 +203,7 @@ mod tests {
         assert_layout(mark, &[1, 2, 7, 0, 8, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
         assert_layout(ProgressMark { id, entries_read: None, known: None }, &[1, 2, 0, 1]);
         assert_layout(ConsumerTimes { seen_at: UnixMs(7), active_at: Some(UnixMs(6)) }, &[7, 7]);
-        let consumer = SmallVec::from_slice(b"c");
+        let consumer = SmallVec::from(b"c");
         assert_layout(
             PendingDelivery { delivered_at: UnixMs(7), count: 2, consumer },
             b"\x07\x02c",

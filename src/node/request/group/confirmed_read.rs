@@ -45,7 +45,7 @@ impl Executor {
         let taken = spawn_blocking(move || {
             let result = leader.run_gated(&mut batch, false, |batch| {
                 let reply_to = ReplyTo::Lookup(Arc::new(lookup));
-                batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(CONFIRMED));
+                batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from(CONFIRMED));
                 read(&leader, batch)
             });
             (result, batch)

@@ -188,7 +188,7 @@ impl Scheduler {
             // Later requests of its connection run after it, here or at a later leader. But a
             // forwarded read whose reply is too long for a receipt may have to run again.
             let has_run = request.session_tag.is_none_or(|tag| tag.can_log(out.bytes.len() - mark));
-            batch.complete(take(), status, ReplyBytes::from_slice(&out.bytes[mark..]));
+            batch.complete(take(), status, ReplyBytes::from(&out.bytes[mark..]));
             out.bytes.truncate(mark);
             RequestOutcome::Pending(Progress { has_run, ..Progress::RAN })
         })
@@ -206,7 +206,7 @@ impl Scheduler {
         match request.spec.run {
             ExecKind::FanOut(_) => {
                 let database = [request.database.0];
-                let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
+                let mut args: SmallVec<&[u8], 8> = SmallVec::from(request.args);
                 args.push(&database);
                 with_single_command_txn(&Request { args: &args, ..*request }, |request| {
                     let vnode = VnodeId(self.local.own_vnodes().start);

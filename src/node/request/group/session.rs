@@ -104,7 +104,7 @@ impl ForwardedRequest {
             return false;
         };
         place.failure = Some(match status {
-            FwdStatus::Uncertain => LeaderFailure::Uncertain(ReplyBytes::from_slice(reply).into()),
+            FwdStatus::Uncertain => LeaderFailure::Uncertain(ReplyBytes::from(reply).into()),
             FwdStatus::Unserved | FwdStatus::Returned => LeaderFailure::NotRun,
             FwdStatus::NotRun if *reply == *error_reply(LEADER_CHANGED) => LeaderFailure::NotRun,
             FwdStatus::NotRun | FwdStatus::Ok => {
@@ -303,7 +303,7 @@ impl Forwarder {
             Some(LeaderFailure::Uncertain(reply)) => *reply,
             _ => {
                 self.metrics.uncertain.bump();
-                ReplyBytes::from_slice(COORDINATOR_LOST_REPLY)
+                ReplyBytes::from(COORDINATOR_LOST_REPLY)
             }
         };
         batch.complete(reply_to, FwdStatus::Uncertain, reply);

@@ -14,7 +14,7 @@
 
 use std::collections::hash_map::Entry;
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
 use crate::common::reply_queue::ReplyBytes;
@@ -103,7 +103,7 @@ impl QuorumCoordinator {
         let mark = out.bytes.len();
         let (absent, seen) =
             self.local.read_and_observe(batch, task, out, |keys| keys.read_summary(key))?;
-        let (reply, reply_to) = (ReplyBytes::from_slice(&out.bytes[mark..]), reply_to());
+        let (reply, reply_to) = (ReplyBytes::from(&out.bytes[mark..]), reply_to());
         out.bytes.truncate(mark);
         if seen.summary.is_some() {
             return Ok(Err(reply_to));
@@ -174,7 +174,7 @@ impl QuorumCoordinator {
         others.retain(|other| *other != to);
         others.insert(0, to);
         let (plan, mut effects) = (QuorumPlan::replicas_only(read.effective, read.w), Vec::new());
-        let seen = smallvec![read.seen];
+        let seen = SmallVec::inline([read.seen]);
         let machine = operation::QuorumOperation::start(false, &others, &plan, seen, &mut effects);
         let [Effect::Check { request: rpc, .. }] = effects[..] else {
             unreachable!("a digest read asks one replica")

@@ -15,7 +15,7 @@ pub(super) mod rpc;
 
 use std::sync::{Arc, Weak};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::cluster::Cluster;
 use crate::common::batch::{Batch, ReplyTo};
@@ -113,10 +113,10 @@ impl OperationTable {
 pub(super) struct OperationRequest {
     pub(crate) request: OwnedRequest,
     /// The indexes of its keys among the arguments.
-    keys: SmallVec<[u32; 2]>,
+    keys: SmallVec<u32, 2>,
     pub(crate) vnode: VnodeId,
     /// The vnode of each key; empty if all are in `vnode`.
-    vnodes: SmallVec<[VnodeId; 2]>,
+    vnodes: SmallVec<VnodeId, 2>,
     /// The W of its contract.
     w: u8,
     /// Only a script at level `eventual` writes to fallback replicas after a round.
@@ -150,7 +150,7 @@ impl OperationRequest {
     ) -> OperationRequest {
         OperationRequest {
             request,
-            keys: smallvec![key],
+            keys: SmallVec::inline([key]),
             vnode,
             vnodes: SmallVec::new(),
             w,
@@ -255,7 +255,7 @@ impl QuorumCoordinator {
             }
         };
         let seen = seen.unwrap_or_else(|| {
-            SmallVec::from_elem(ObservedEntry::default(), work.each_key().len())
+            std::iter::repeat_n(ObservedEntry::default(), work.each_key().len()).collect()
         });
         let routes = &self.cluster.routes;
         let (mut others, mut effects) = (routes.other_replicas(vnode), Vec::new());
@@ -341,13 +341,13 @@ impl QuorumCoordinator {
 
     /// Ends a probe's reply with the names of this node and the matching replicas.
     fn append_matching_nodes(&self, same: &[NodeId], protocol: Protocol, reply: &mut ReplyBytes) {
-        let mut nodes: SmallVec<[NodeId; 8]> = SmallVec::from_slice(same);
+        let mut nodes: SmallVec<NodeId, 8> = SmallVec::from(same);
         nodes.push(self.cluster.id());
         nodes.sort_unstable();
         let mut out = Reply::new(protocol);
         out.array(nodes.len());
         nodes.iter().for_each(|node| out.bulk(node.to_string().as_bytes()));
-        reply.extend_from_slice(&out.bytes);
+        reply.extend_from_slice_copy(&out.bytes);
     }
 
     /// Reads the keys' current states, and for a read also its reply and missing keys. `None` if a
@@ -381,7 +381,7 @@ impl QuorumCoordinator {
         if let Err(why) = &result {
             write_read_error(&self.cluster, &mut out, why);
         }
-        *reply = ReplyBytes::from_slice(&out.bytes);
+        *reply = ReplyBytes::from(&out.bytes[..]);
         let Ok((missed, seen)) = result else { return Ok(None) };
         *absent = missed;
         Ok(Some(seen))
@@ -485,7 +485,7 @@ impl QuorumCoordinator {
         let mut reply = Reply::new(operation.work.request.protocol);
         reply.error(reason.to_string());
         if let Some(reply_to) = operation.reply_to.take() {
-            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
+            batch.complete(reply_to, status, ReplyBytes::from(&reply.bytes[..]));
         }
     }
 
@@ -540,7 +540,7 @@ impl QuorumCoordinator {
     ) -> Option<KeySnapshots> {
         let work = &operation.work;
         operation.reservation = None;
-        operation.reply = ReplyBytes::from_slice(&out.bytes);
+        operation.reply = ReplyBytes::from(&out.bytes[..]);
         operation.reply_to =
             operation.reply_to.take().map(|reply_to| self.local.attach_publishes(batch, reply_to));
         // The command may have run for long and written much, so restart the replicas' deadline.

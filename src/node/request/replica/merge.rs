@@ -307,7 +307,7 @@ impl ReplicaReceiver {
         };
         let merged = self.engine.run_loading_blocking(batch, |batch| {
             match store.write(vnode, batch.now, |keys| keys.take_back(key, &theirs)) {
-                MergeOutcome::Cold => Err(ColdKeys::from_elem(key.clone(), 1)),
+                MergeOutcome::Cold => Err(ColdKeys::inline([key.clone()])),
                 merged => Ok(merged),
             }
         });
@@ -390,7 +390,7 @@ impl ReplicaReceiver {
         let merged = match (records, prewritten) {
             ([one], None) => self.engine.run_loading_blocking(batch, |batch| {
                 match store.write(one.vnode, batch.now, |keys| one.merge(keys, peer_watermark)) {
-                    MergeOutcome::Cold => Err(ColdKeys::from_elem(one.key.to_vec(), 1)),
+                    MergeOutcome::Cold => Err(ColdKeys::inline([one.key.to_vec()])),
                     merged => Ok(merged),
                 }
             }),

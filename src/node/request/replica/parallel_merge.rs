@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::threshold::Threshold;
@@ -214,7 +214,7 @@ impl ReplicaReceiver {
             (MergePlan { next_waves, ..MergePlan::default() }, threads_max());
         for (message, number) in writes {
             let &Message::Rep { vnode, record } = message else { return None };
-            let mut vnodes: SmallVec<[VnodeId; 8]> = smallvec![vnode];
+            let mut vnodes: SmallVec<VnodeId, 8> = SmallVec::inline([vnode]);
             for part in decode_txn(record).transpose().ok()?.unwrap_or_default() {
                 // The transaction may have to wait, and later writes behind it.
                 if is_dependent(part) {

@@ -177,7 +177,7 @@ impl ShardClient {
             self.node.pubsub.wait_until_received(self.barriers).await;
         }
         self.node.begin(&mut self.batch);
-        self.batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(reply));
+        self.batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from(reply));
         let _ = self.node.commit_batch(&mut self.batch).await;
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::common::batch::{Batch, ReplyTo};
 use crate::common::function_cache::{LIBRARIES_KEY, LibraryVersion};
@@ -265,10 +265,10 @@ impl TxnExecutor<'_, '_> {
         before: &FunctionLibraries,
         after: &FunctionLibraries,
     ) -> Result<(), Vec<u8>> {
-        let mut deletes: SmallVec<[&[u8]; 8]> = smallvec![&b"hdel"[..], &LIBRARIES_KEY[..]];
+        let mut deletes: SmallVec<&[u8], 8> = SmallVec::inline([&b"hdel"[..], &LIBRARIES_KEY[..]]);
         let removed = before.iter().filter(|library| after.digest_of(&library.name).is_none());
         deletes.extend(removed.map(|library| library.name.as_bytes()));
-        let mut new: SmallVec<[&[u8]; 8]> = smallvec![&b"hset"[..], &LIBRARIES_KEY[..]];
+        let mut new: SmallVec<&[u8], 8> = SmallVec::inline([&b"hset"[..], &LIBRARIES_KEY[..]]);
         for library in after.iter().filter(|one| before.digest_of(&one.name) != Some(one.digest)) {
             new.extend([library.name.as_bytes(), &library.text[..]]);
         }

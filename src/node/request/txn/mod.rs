@@ -756,7 +756,7 @@ impl TxnExecutor<'_, '_> {
         if self.is_parallel {
             return Err(NOT_LOCKED_ERROR);
         }
-        let all: SmallVec<[VnodeId; 4]> = self.txn.vnodes().chain(vnodes.iter().copied()).collect();
+        let all: SmallVec<VnodeId, 4> = self.txn.vnodes().chain(vnodes.iter().copied()).collect();
         if !self.executor.can_change_atomically(&all) {
             return Err(CROSS_LANE_ERROR);
         }
@@ -809,13 +809,12 @@ impl TxnExecutor<'_, '_> {
         match spec.run {
             ExecKind::Slot(_) => self.run_handler(spec, args, out),
             ExecKind::PerKey { stride, merge, .. } => {
-                let (mut parts, mut ends) =
-                    (Reply::new(out.protocol), SmallVec::<[usize; 8]>::new());
+                let (mut parts, mut ends) = (Reply::new(out.protocol), SmallVec::<usize, 8>::new());
                 parts.size_max = out.size_max;
                 parts.bytes.reserve(PART_REPLY_SIZE * args.len());
                 for keyed in args[1..].chunks_exact(stride) {
-                    let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
-                    part_args.extend_from_slice(keyed);
+                    let mut part_args: SmallVec<&[u8], 3> = SmallVec::from(&args[..1]);
+                    part_args.extend_from_slice_copy(keyed);
                     self.run_handler(spec, &part_args, &mut parts);
                     if parts.is_too_large() {
                         // The caller discards it, so it is neither finished nor copied.

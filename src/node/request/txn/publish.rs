@@ -69,7 +69,7 @@ impl LocalExecutor {
         if batch.txn_messages.is_empty() {
             return DONE;
         }
-        let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
+        let reply = ReplyBytes::from(&out.bytes[mark..]);
         out.bytes.truncate(mark);
         let reply_to = self.attach_publishes(batch, reply_to());
         batch.complete(reply_to, FwdStatus::Ok, reply);

@@ -329,7 +329,7 @@ impl TxnExecutor<'_, '_> {
                 .is_some_and(|it| it.rejected_flag() == Flag::Denyoom),
         };
         let random = self.random.u64(..);
-        let keys: SmallVec<[&[u8]; 8]> = parts.keys.iter().map(|key| name_of(key)).collect();
+        let keys: SmallVec<&[u8], 8> = parts.keys.iter().map(|key| name_of(key)).collect();
         let ScriptScope { database, databases, user } = parts.scope;
         let user = user.map(|name| self.script_user(name));
         let begun = Instant::now();
@@ -438,7 +438,7 @@ impl ScriptHost<'_, '_, '_> {
                     return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
                 let database = [self.database.0];
-                let mut args: SmallVec<[&[u8]; 8]> = args.iter().copied().collect();
+                let mut args: SmallVec<&[u8], 8> = args.iter().copied().collect();
                 args.push(&database);
                 self.txn.run_all_keys_command(whole, &args, false, reply);
                 self.publish_locked_vnodes();
