@@ -93,7 +93,7 @@ pub(super) fn of_drop(address: NodeAddress<'_>, prefix: &str) -> Option<String> 
 
 /// The value of an option of `create`.
 fn option_value<'a>(options: &[&'a str], name: &str) -> Option<&'a str> {
-    Some(options.chunks_exact(2).rfind(|option| option[0].eq_ignore_ascii_case(name))?[1])
+    Some(options.as_chunks::<2>().0.iter().rfind(|option| option[0].eq_ignore_ascii_case(name))?[1])
 }
 
 /// A warning if `options` give the keys with `prefix` weaker guarantees than they have now.
@@ -160,13 +160,14 @@ fn misplaced_word(options: &[&str]) -> Option<String> {
 
 /// Says which of `options` need an empty prefix, and names a key. Without options it is a drop.
 fn occupied_prefix(address: NodeAddress<'_>, prefix: &str, options: &[&str]) -> String {
-    let needs_own_replicas = |option: &&[&str]| {
+    let needs_own_replicas = |[option, value]: &&[&str; 2]| {
         let is = |word: &str, name: &str| word.eq_ignore_ascii_case(name);
-        ["n", "layout", "home", "regions"].iter().any(|name| is(option[0], name))
-            || is(option[0], "level") && is(option[1], "linear")
+        ["n", "layout", "home", "regions"].iter().any(|name| is(option, name))
+            || is(option, "level") && is(value, "linear")
     };
+    let (pairs, _) = options.as_chunks();
     let causes: Vec<String> =
-        options.chunks_exact(2).filter(needs_own_replicas).map(|option| option.join(" ")).collect();
+        pairs.iter().filter(needs_own_replicas).map(|option| option.join(" ")).collect();
     let cause = match (options, &causes[..]) {
         ([], _) => "this keyspace has replicas of its own".to_owned(),
         (_, []) => format!("here {} needs replicas of its own", options.join(" ")),

@@ -95,16 +95,16 @@ fn effects(status: &RespValue, prefix: Option<&str>) -> Vec<String> {
 }
 
 fn outcome(reply: &RespValue) -> io::Result<String> {
-    let line = |pair: &[RespValue]| {
-        let keyspace = keyspace_name(pair[0].as_bytes()?);
-        let source = pair[1].as_bytes()?.escape_ascii();
+    let line = |[prefix, source]: &[RespValue; 2]| {
+        let keyspace = keyspace_name(prefix.as_bytes()?);
+        let source = source.as_bytes()?.escape_ascii();
         Some(format!(
             "{keyspace} continues from the log of {source}; acknowledged writes that {source} did \
              not have are lost"
         ))
     };
     let lines: Option<Vec<String>> =
-        reply.as_items().and_then(|items| items.chunks_exact(2).map(line).collect());
+        reply.as_items().and_then(|items| items.as_chunks::<2>().0.iter().map(line).collect());
     let lines = lines.ok_or_else(|| io::Error::other(format!("unexpected reply: {reply:?}")))?;
     Ok(lines.join("\n"))
 }

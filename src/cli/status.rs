@@ -225,11 +225,11 @@ fn read(reply: &RespValue) -> io::Result<Vec<MemberFields>> {
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "unexpected reply to KV.STATUS");
     let fields = |member: &RespValue| {
         let items = member.as_items().ok_or_else(malformed)?;
-        let named = |pair: &[RespValue]| {
-            let name = pair[0].as_bytes().ok_or_else(malformed)?;
-            Ok((String::from_utf8_lossy(name).into_owned(), pair[1].clone()))
+        let named = |[name, value]: &[RespValue; 2]| {
+            let name = name.as_bytes().ok_or_else(malformed)?;
+            Ok((String::from_utf8_lossy(name).into_owned(), value.clone()))
         };
-        items.chunks_exact(2).map(named).collect()
+        items.as_chunks::<2>().0.iter().map(named).collect()
     };
     reply.as_items().ok_or_else(malformed)?.iter().map(fields).collect()
 }

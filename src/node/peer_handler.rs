@@ -15,7 +15,6 @@ use crate::request::permit::Permits;
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{Boot, MemberIndex, NodeId, VnodeId};
 use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
-use kvorum_base::wire::Cursor;
 use kvorum_causality::watermark::Watermark;
 use kvorum_command::spec::handler::AdminCommand;
 use kvorum_coordinator::handover::DeathVote;
@@ -523,8 +522,7 @@ impl Node {
             Message::RepPart { bytes } => self.on_record_part(reader, peer, bytes),
             Message::RepAck { upto } => self.on_replication_ack(batch, peer, upto, &[]),
             Message::RepAckExcept { upto, pending: except } => {
-                let numbers =
-                    except.chunks_exact(8).filter_map(|bytes| Cursor::new(bytes).u64().ok());
+                let numbers = except.as_chunks().0.iter().map(|&bytes| u64::from_le_bytes(bytes));
                 self.on_replication_ack(batch, peer, upto, &numbers.collect::<PendingSeqs>());
             }
             Message::Fwd { id, options, deadline_ms, request } => {

@@ -373,7 +373,7 @@ async fn connect_at(
     configure_socket(&socket.stream, shared.options.gossip_ack_timeout)
         .map_err(|error| DownReason::Broken(error.kind()))?;
     let nonce = shared.identity.nonce();
-    let ours = shared.inbox.gossip_hello(peer.node, Some(at).filter(|_| !is_primary));
+    let ours = shared.inbox.gossip_hello(peer.node, (!is_primary).then_some(at));
     let connected =
         handshake::initiate(&mut socket, &me, peer.node, LinkChannel::Gossip, nonce, &ours);
     let connected = timeout(shared.options.proof_timeout(), connected).await;

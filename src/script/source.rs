@@ -41,9 +41,8 @@ impl ScriptSha {
     pub fn parse(digits: &[u8]) -> Option<ScriptSha> {
         let digits: &[u8; 40] = digits.try_into().ok()?;
         let (mut bytes, mut all) = ([0; 20], 0);
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            let (high, low) =
-                (DIGIT_VALUES[usize::from(pair[0])], DIGIT_VALUES[usize::from(pair[1])]);
+        for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
+            let [high, low] = pair.map(|digit| DIGIT_VALUES[usize::from(digit)]);
             (*byte, all) = (high << 4 | low, all | high | low);
         }
         (all < 16).then_some(ScriptSha(bytes))
@@ -52,8 +51,8 @@ impl ScriptSha {
     /// Its 40 hexadecimal digits, in lower case.
     pub fn digits(&self) -> [u8; 40] {
         let mut digits = [0; 40];
-        for (pair, byte) in digits.chunks_exact_mut(2).zip(self.0) {
-            (pair[0], pair[1]) = (DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]);
+        for (pair, byte) in digits.as_chunks_mut::<2>().0.iter_mut().zip(self.0) {
+            *pair = [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]];
         }
         digits
     }

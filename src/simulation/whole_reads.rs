@@ -106,7 +106,7 @@ fn read_groups(node: usize, at: SocketAddr, is_over: &AtomicBool, totals: &Total
             let Some((accounts, groups)) = values.split_at_checked(ACCOUNTS) else { continue };
             let how = [&kind[0][0], &kind[1][0]];
             assert_eq!(accounts.iter().map(balance).sum::<i64>(), 0, "n{node}, {how:?}");
-            for group in groups.chunks_exact(GROUP_SIZE) {
+            for group in groups.as_chunks::<GROUP_SIZE>().0 {
                 assert!(group.iter().all(|it| *it == group[0]), "n{node}, {how:?}: {group:?}");
             }
             totals.add("replies judged", 1);

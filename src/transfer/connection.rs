@@ -105,7 +105,7 @@ pub(super) fn info_value<'a>(text: &'a str, field: &str) -> Option<&'a str> {
 
 /// A field of a map, which RESP2 sends as an array of names and values.
 pub fn map_field<'a>(map: &'a RespValue, name: &str) -> Option<&'a RespValue> {
-    let mut pairs = map.as_items()?.chunks_exact(2);
+    let mut pairs = map.as_items()?.as_chunks::<2>().0.iter();
     pairs.find(|pair| pair[0].as_bytes() == Some(name.as_bytes())).map(|pair| &pair[1])
 }
 

@@ -294,7 +294,8 @@ fn parse_manifest(text: &[u8]) -> io::Result<Vec<String>> {
             inline::split(line, &mut text, &mut ranges).ok()?;
             let words: Vec<&[u8]> =
                 ranges.iter().map(|&(start, end)| &text[start as usize..end as usize]).collect();
-            let value = |key: &[u8]| Some(words.chunks_exact(2).find(|pair| pair[0] == key)?[1]);
+            let value =
+                |key: &[u8]| Some(words.as_chunks::<2>().0.iter().find(|pair| pair[0] == key)?[1]);
             let name = String::from_utf8(value(b"file")?.to_vec()).ok();
             let name =
                 name.filter(|name| !name.contains('/') && !matches!(&**name, "" | "." | ".."))?;

@@ -46,11 +46,12 @@ pub(super) fn read_markers(
 /// The offset up to which `stream` is applied, from the HGETALL of one marker.
 pub(super) fn parse_marker(reply: RespValue, stream: &str) -> io::Result<Option<u64>> {
     let reply = successful(reply)?;
-    let ranges = reply.as_items().unwrap_or_default().chunks_exact(2).filter_map(|pair| {
-        pair[0].as_bytes()?.strip_prefix(stream.as_bytes())?.strip_prefix(b":")?;
-        let (first, end) = str::from_utf8(pair[1].as_bytes()?).ok()?.split_once('-')?;
-        Some((first.parse().ok()?, end.parse().ok()?))
-    });
+    let ranges =
+        reply.as_items().unwrap_or_default().as_chunks::<2>().0.iter().filter_map(|pair| {
+            pair[0].as_bytes()?.strip_prefix(stream.as_bytes())?.strip_prefix(b":")?;
+            let (first, end) = str::from_utf8(pair[1].as_bytes()?).ok()?.split_once('-')?;
+            Some((first.parse().ok()?, end.parse().ok()?))
+        });
     applied_end(ranges.collect())
 }
 

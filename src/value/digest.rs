@@ -99,7 +99,7 @@ impl TermHasher {
     fn write_head(self, out: &mut [u8], kind: u8, dots: impl IntoIterator<Item = Dot>) {
         out[..8].copy_from_slice(&self.key_hash.to_le_bytes());
         out[8] = kind;
-        for (out, dot) in out[9..].chunks_exact_mut(12).zip(dots) {
+        for (out, dot) in out[9..].as_chunks_mut::<12>().0.iter_mut().zip(dots) {
             out[..8].copy_from_slice(&dot.hlc.0.to_le_bytes());
             out[8..].copy_from_slice(&dot.actor.0.to_le_bytes());
         }

@@ -112,9 +112,10 @@ impl Store {
             "hset" => {
                 let value = self.values.entry(key).or_insert(Value::Hash(BTreeMap::new()));
                 let Value::Hash(fields) = value else { return None };
-                let new = args[1..]
-                    .chunks_exact(2)
-                    .filter(|pair| fields.insert(pair[0].to_vec(), pair[1].to_vec()).is_none());
+                let (pairs, _) = args[1..].as_chunks();
+                let new = pairs
+                    .iter()
+                    .filter(|[name, value]| fields.insert(name.to_vec(), value.to_vec()).is_none());
                 reply.integer(new.count() as i64);
             }
             "hget" => match self.values.get(&key) {

@@ -184,7 +184,7 @@ pub(crate) fn hsetex(call: &mut CommandContext<'_, '_>) {
             }
             return Ok(());
         }
-        let edits = options.fields.chunks_exact(2).map(|pair| Edit::Set {
+        let edits = options.fields.as_chunks::<2>().0.iter().map(|pair| Edit::Set {
             name: pair[0].into(),
             value: pair[1].into(),
             expire_at: match ttl {

@@ -47,7 +47,7 @@ fn set_fields<'a>(
     }
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), ValueKind::Hash)?;
-    let pairs = pairs.chunks_exact(2);
+    let pairs = pairs.as_chunks::<2>().0.iter();
     let created = count_absent(&fields, &call.args[2..], 2);
     let edits = pairs.map(|pair| Edit::field(pair[0], pair[1]));
     call.mutations.push((key, Mutation::edit(ValueKind::Hash, edits), HSET));

@@ -174,7 +174,7 @@ fn parse_count(value: &[u8], name: &'static str) -> Result<usize, KeyspaceOption
 /// # Errors
 /// The policy is unknown.
 pub fn parse_policy(options: &[&[u8]]) -> Result<Option<EvictionPolicy>, KeyspaceOptionError> {
-    match options.chunks_exact(2).rfind(|option| is_keyword(option[0], "policy")) {
+    match options.as_chunks::<2>().0.iter().rfind(|option| is_keyword(option[0], "policy")) {
         Some(&[_, name]) if !is_keyword(name, "inherit") => {
             EvictionPolicy::from_name(name).map(Some).ok_or(KeyspaceOptionError::UnknownPolicy)
         }

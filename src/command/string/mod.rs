@@ -320,11 +320,11 @@ pub(crate) fn msetnx(call: &mut CommandContext<'_, '_>) {
         if !pairs.len().is_multiple_of(2) {
             return Err(CommandError::Arity("msetnx"));
         }
-        let all_absent = pairs.chunks_exact(2).all(|pair| call.views.view(pair[0]).is_none());
+        let (pairs, _) = pairs.as_chunks();
+        let all_absent = pairs.iter().all(|&[key, _]| call.views.view(key).is_none());
         if all_absent {
-            call.mutations.extend(
-                pairs.chunks_exact(2).map(|pair| (pair[0], put(pair[1], Expire::Clear), SET)),
-            );
+            call.mutations
+                .extend(pairs.iter().map(|&[key, value]| (key, put(value, Expire::Clear), SET)));
         }
         call.reply.integer(i64::from(all_absent));
         Ok(())
@@ -345,7 +345,7 @@ pub(crate) fn msetex(call: &mut CommandContext<'_, '_>) {
             .ok_or(CommandError::Custom("ERR wrong number of key-value pairs"))?;
         let options = Options::parse(words, OptionsDialect::MSetEx)?;
         let expire = options.expire(call.now, "msetex")?;
-        let pairs = pairs.chunks_exact(2);
+        let pairs = pairs.as_chunks::<2>().0.iter();
         let is_blocked = options.has_condition()
             && pairs.clone().any(|pair| options.blocks_write(call.views.view(pair[0]).is_some()));
         if !is_blocked {

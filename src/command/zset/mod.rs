@@ -203,8 +203,8 @@ fn add<'a>(call: &mut CommandContext<'a, '_>, incr: bool) -> Result<(), CommandE
     }
     options.check(pairs.len() / 2)?;
     let mut scores = SmallVec::<_, 4>::with_capacity(pairs.len() / 2);
-    for pair in pairs.chunks_exact(2) {
-        scores.push((parse_score(pair[0])?, pair[1]));
+    for &[score, member] in pairs.as_chunks().0 {
+        scores.push((parse_score(score)?, member));
     }
     update_scores(call, options, &scores)
 }

@@ -354,9 +354,8 @@ impl Simulation {
                 String::from_utf8(view.string().expect("a string").into()).expect("digits")
             })
         };
-        for key in 1..KEYS {
-            let expected =
-                Some(self.counted[key]).filter(|&sum| sum > 0).map(|sum| sum.to_string());
+        for (key, &sum) in self.counted.iter().enumerate().skip(1) {
+            let expected = (sum > 0).then(|| sum.to_string());
             if shown(key) != expected {
                 return Err(format!("key {key} shows {:?}, counted {expected:?}", shown(key)));
             }

@@ -372,8 +372,8 @@ fn partition_is_detected_on_both_sides_and_heals() {
 #[test]
 fn member_of_another_region_is_confirmed_only_by_its_neighbours() {
     let mut sim = Simulation::new(7, 8);
-    for at in 0..7 {
-        sim.nodes[at].gossip.set_regions(|other| u8::from((other < node(5)) != (at < 5)));
+    for (at, member) in sim.nodes.iter_mut().enumerate() {
+        member.gossip.set_regions(|other| u8::from((other < node(5)) != (at < 5)));
     }
     sim.run(5_000);
     sim.cut_both(&[0, 1, 2, 3, 4], &[6]);

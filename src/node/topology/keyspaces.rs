@@ -61,9 +61,8 @@ impl KeyspaceInfo {
 
 /// Parses `HOME` and `REGIONS` among the options after the prefix.
 fn parse_scope(options: &[&[u8]]) -> Result<ScopeOptions, String> {
-    let value = |name| {
-        options.chunks_exact(2).rfind(|option| is_keyword(option[0], name)).map(|option| option[1])
-    };
+    let (pairs, _) = options.as_chunks();
+    let value = |name| pairs.iter().rfind(|[it, _]| is_keyword(it, name)).map(|&[_, value]| value);
     let names = value("regions").into_iter().flat_map(|list| list.split(|&byte| byte == b','));
     let only: BTreeSet<String> =
         names.map(|name| parse_region(name.trim_ascii())).collect::<Result<_, _>>()?;
@@ -244,10 +243,10 @@ impl TopologyService {
         let scope =
             topology.scope_for(prefix, contract, &requested).map_err(|why| format!("ERR {why}"))?;
         let is_quorum =
-            |option: &[&[u8]]| is_keyword(option[0], "level") && is_keyword(option[1], "quorum");
+            |[name, value]: &[&[u8]; 2]| is_keyword(name, "level") && is_keyword(value, "quorum");
         if contract.n() == 1
             && topology.spans_regions()
-            && options.chunks_exact(2).any(is_quorum)
+            && options.as_chunks::<2>().0.iter().any(is_quorum)
             && scope.as_ref().is_some_and(|scope| scope.only.len() != 1)
         {
             return Err(format!("ERR {}", RegionError::SingleReplica));

@@ -133,7 +133,7 @@ fn save(server: &Server, session: &Session) -> Result<(), ErrorLine> {
     if !users.is_current() {
         return Err("TRYAGAIN this node has not compared its users with its peers' yet".into());
     }
-    let lines = users.all().flat_map(|user| user.line().into_iter().chain([b'\n']));
+    let lines = users.all().flat_map(|user| user.line().into_iter().chain(*b"\n"));
     let text = String::from_utf8(lines.collect())
         .map_err(|_| "ERR a name or pattern is not UTF-8, as an ACL file must be")?;
     write_acl_file(path, &text)

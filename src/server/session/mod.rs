@@ -268,7 +268,7 @@ pub(super) async fn run(
     session.replies.begin_holding_messages();
     let outcome = unless_killed(&client, session.run_loop(&server, &mut stream, input)).await;
     // What follows may wait for a stalled disk.
-    let stream = Some(stream).filter(|_| !server.node.may_reject_clients());
+    let stream = (!server.node.may_reject_clients()).then_some(stream);
     // Those that come back now are dropped, like requests that it has not begun.
     session.followers.is_any = false;
     session.unsubscribe_all(&server);

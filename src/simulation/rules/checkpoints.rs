@@ -102,7 +102,7 @@ fn node_starts_from_its_checkpoint_after_any_stop() {
                 }
                 match round % 3 {
                     0 => cluster.kill(node),
-                    1 => drop(cluster.cut_power(&[node])),
+                    1 => cluster.cut_power(&[node]),
                     _ => assert!(cluster.terminate(node).success()),
                 }
                 cluster.restart(node);

@@ -140,7 +140,7 @@ impl DeferredFrames {
             FramePayload::Unread(stub) => (stub.key, stub.payload_len as usize, None),
         };
         // A watermark changes no key.
-        let key = Some(key).filter(|_| kind != FrameKind::GcWatermark);
+        let key = (kind != FrameKind::GcWatermark).then_some(key);
         let queue = self.0.entry(vnode).or_default();
         if key.is_some_and(|key| key.is_empty() || flush_marker_scope(key).is_some()) {
             queue.last_flush = Some(position);

@@ -48,7 +48,8 @@ impl<'c> SavedKeyspace<'c> {
     }
 
     fn option(self, name: &str) -> Option<&'c [u8]> {
-        self.options.chunks_exact(2).find(|pair| pair[0] == name.as_bytes()).map(|it| &it[1][..])
+        let (pairs, _) = self.options.as_chunks();
+        pairs.iter().find(|[it, _]| it == name.as_bytes()).map(|[_, value]| &value[..])
     }
 
     /// Its level. Unless it has an N of its own, that of `own` applies.

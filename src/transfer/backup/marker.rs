@@ -127,7 +127,8 @@ impl<'a> RestoreMarker<'a> {
     /// The values of the cluster's other unfinished restores.
     pub(super) fn others(&self) -> io::Result<Vec<Vec<u8>>> {
         let all = self.target.ask_each_database(&[b"HGETALL", NAME])?;
-        let pairs = all.iter().filter_map(RespValue::as_items).flat_map(|it| it.chunks_exact(2));
+        let pairs =
+            all.iter().filter_map(RespValue::as_items).flat_map(|it| it.as_chunks::<2>().0.iter());
         let others = pairs.filter(|pair| pair[0].as_bytes() != Some(self.field.as_bytes()));
         Ok(others.filter_map(|pair| pair[1].as_bytes().map(Vec::from)).collect())
     }

@@ -135,7 +135,7 @@ impl Value {
 /// Converts a flat reply of names and values to a map.
 pub(crate) fn pairs(reply: &Value) -> BTreeMap<String, Value> {
     let Value::Array(items) = reply else { panic!("not pairs: {reply:?}") };
-    items.chunks_exact(2).map(|pair| (text(&pair[0]), pair[1].clone())).collect()
+    items.as_chunks::<2>().0.iter().map(|pair| (text(&pair[0]), pair[1].clone())).collect()
 }
 
 /// The last string of a reply.

@@ -41,7 +41,7 @@ impl Cluster {
 
 fn field<'a>(member: &'a Value, name: &str) -> Option<&'a str> {
     let Value::Array(fields) = member else { return None };
-    let pair =
-        fields.chunks_exact(2).find(|pair| pair[0].last_string() == Some(name.as_bytes()))?;
-    str::from_utf8(pair[1].last_string()?).ok()
+    let (pairs, _) = fields.as_chunks();
+    let [_, value] = pairs.iter().find(|[it, _]| it.last_string() == Some(name.as_bytes()))?;
+    str::from_utf8(value.last_string()?).ok()
 }

@@ -22,7 +22,7 @@ fn status_fields(client: &mut Client, member: usize) -> Vec<(String, String)> {
     let text = |value: &Value| {
         String::from_utf8_lossy(value.last_string().unwrap_or_default()).into_owned()
     };
-    fields.chunks_exact(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
+    fields.as_chunks::<2>().0.iter().map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
 fn field(client: &mut Client, member: usize, name: &str) -> String {

@@ -43,7 +43,7 @@ fn vnodes() -> impl Iterator<Item = VnodeId> {
 }
 
 fn key(nth: usize) -> Vec<u8> {
-    Database((nth % 7 == 0).into()).stored(format!("key:{nth:080}").as_bytes()).to_vec()
+    Database(nth.is_multiple_of(7).into()).stored(format!("key:{nth:080}").as_bytes()).to_vec()
 }
 
 fn write(store: &Store, key: &[u8], change: &Mutation<'_>) {
