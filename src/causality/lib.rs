@@ -2,6 +2,7 @@
 
 mod clock_text;
 pub mod context;
+pub mod retirement;
 pub mod summary;
 pub mod watermark;
 

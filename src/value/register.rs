@@ -2,7 +2,7 @@
 //! counter increments.
 //!
 //! Increments are bound to the *base* (a value, identified by its dot) that they were added to, and
-//! kept as one sum per actor. Overwriting the base removes its increments. A base created
+//! kept as one sum per actor, until they are [folded](super::folding). Overwriting the base removes its increments. A base created
 //! implicitly, by INCR on an absent key, is a *zero base*.
 //!
 //! ```text
@@ -232,6 +232,9 @@ impl Sibling {
                 Err(at) => self.increments.insert(at, *inc),
             }
         }
+        if self.increments.len() > 1 {
+            self.drop_folded();
+        }
     }
 
     /// Stored size of the base in bytes.
@@ -353,6 +356,11 @@ impl Register {
     /// The concurrent values, sorted by dot.
     pub fn siblings(&self) -> &[Sibling] {
         &self.siblings
+    }
+
+    /// The same, to change their increments.
+    pub(super) fn siblings_mut(&mut self) -> &mut [Sibling] {
+        &mut self.siblings
     }
 
     /// Whether the register has no values.

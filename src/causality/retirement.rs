@@ -1,0 +1,26 @@
+//! Which actors can write no more, so that their increments can be folded.
+
+use std::sync::Arc;
+
+use kvorum_base::id::Actor;
+use kvorum_base::time::{Dot, Hlc};
+
+/// The actors whose writes to a vnode are final, and known to every replica. Cheap to clone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RetiredActors {
+    /// The actors that may still write, sorted.
+    pub live: Arc<[Actor]>,
+    /// Any other actor with a write up to here is retired. One with only later writes may be new.
+    pub up_to: Hlc,
+    /// A common watermark that was agreed after their retirement.
+    pub watermark: Hlc,
+    /// A value from up to here may have increments on a lost disk that can still return.
+    pub lost_at: Hlc,
+}
+
+impl RetiredActors {
+    /// Whether the author of a write is retired.
+    pub fn covers(&self, dot: Dot) -> bool {
+        dot.hlc <= self.up_to && self.live.binary_search(&dot.actor).is_err()
+    }
+}

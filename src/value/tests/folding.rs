@@ -1,0 +1,148 @@
+//! Folds of the increments of retired actors.
+
+use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::time::{Dot, Hlc};
+use kvorum_causality::retirement::RetiredActors;
+use kvorum_causality::tests::laws::violated_law;
+use kvorum_causality::watermark::Watermark;
+
+use super::entry::{NOW, apply, entry, merged, set};
+use super::siblings::context_write;
+use crate::entry::Entry;
+use crate::mutation::{Amount, Mutation};
+use crate::outdated_increments::correct;
+use crate::record::{decode, encode_full_state};
+
+fn actor(node: u16, start: u32) -> Actor {
+    Actor::drawn(NodeId(node), start.wrapping_mul(0x9E37_79B9))
+}
+
+fn at(hlc: u64, node: u16, start: u32) -> Dot {
+    Dot::new(Hlc(hlc), actor(node, start))
+}
+
+fn add(counter: &mut Entry, amount: i128, dot: Dot) {
+    apply(counter, &Mutation::Increment(Amount::Int(amount)), dot);
+}
+
+fn retired(up_to: u64, live: &[Actor]) -> RetiredActors {
+    let mut live = live.to_vec();
+    live.sort();
+    RetiredActors { live: live.into(), up_to: Hlc(up_to), watermark: Hlc(up_to), lost_at: Hlc(0) }
+}
+
+fn value(counter: &Entry) -> i128 {
+    str::from_utf8(&counter.view(NOW).unwrap().value.string()).unwrap().parse().unwrap()
+}
+
+fn actors(counter: &Entry) -> usize {
+    counter.context().vector().len()
+}
+
+/// The starts 1 to `starts` of n1 have each added 1, at ten times their number.
+fn after_crashes(starts: u32) -> Entry {
+    let mut counter = Entry::new();
+    (1..=starts).for_each(|start| add(&mut counter, 1, at(u64::from(start) * 10, 1, start)));
+    counter
+}
+
+/// `counter` after a fold at `watermark`, and an increment of n2.
+fn folded(counter: &Entry, watermark: u64) -> Entry {
+    let mut counter = counter.clone();
+    assert!(counter.fold_increments(&retired(watermark, &[actor(2, 1)])));
+    add(&mut counter, 1, at(watermark + 5, 2, 1));
+    counter
+}
+
+#[test]
+fn folded_counter_that_never_rests_loses_its_history_once_all_know_the_fold() {
+    let mut counter = after_crashes(100);
+    add(&mut counter, 1, at(2_003, 2, 1));
+    let mut counter = folded(&counter, 2_000);
+    assert!(
+        !counter.collect_below(&Hlc(2_002).into(), Hlc::ZERO),
+        "a write may have removed values"
+    );
+    assert!(counter.collect_below(&Hlc(2_003).into(), Hlc::ZERO));
+    assert_eq!((value(&counter), actors(&counter)), (102, 3));
+    let mut bytes = Vec::new();
+    encode_full_state(&mut bytes, b"k", &counter);
+    assert!(bytes.len() < 130 && decode(&bytes).unwrap().1.verify(), "{}", bytes.len());
+}
+
+#[test]
+fn fold_stops_before_a_live_actor_and_spares_a_value_from_before_a_loss() {
+    let mut counter = after_crashes(6);
+    assert!(!counter.fold_increments(&retired(100, &[actor(1, 3)])));
+    assert!(!counter.fold_increments(&RetiredActors { lost_at: Hlc(10), ..retired(100, &[]) }));
+    let mut other = counter.clone();
+    assert!(counter.fold_increments(&retired(100, &[actor(1, 4)])));
+    assert!(!counter.fold_increments(&retired(100, &[actor(1, 4)])));
+    add(&mut other, 1, at(101, 1, 4));
+    assert_eq!(value(&merged(&counter, &other)), 7);
+}
+
+#[test]
+fn removal_of_another_sibling_delays_the_collection() {
+    let other = entry(&[(set("5"), at(15, 1, 99))]);
+    let mut counter = folded(&after_crashes(5), 100);
+    counter.merge(&other);
+    apply(&mut counter, &context_write(other.context(), None), at(200, 2, 1));
+    assert_eq!(value(&counter), 6);
+    counter.collect_below(&Hlc(199).into(), Hlc::ZERO);
+    assert_eq!(merged(&other, &counter).values(NOW).len(), 1);
+    assert_eq!(value(&merged(&other, &counter)), 6);
+}
+
+#[test]
+fn increment_that_returns_after_its_fold_is_reported_and_not_counted_twice() {
+    let known = after_crashes(4);
+    let mut returning = known.clone();
+    add(&mut returning, 1_000, at(41, 1, 4));
+    let counter = folded(&known, 100);
+    assert_eq!(value(&merged(&counter, &returning)), 5);
+    assert!(correct(&returning, &counter, Hlc(200)).is_some_and(|it| it.removes_local));
+    assert!(correct(&counter, &returning, Hlc(200)).is_none());
+}
+
+/// Three replicas write apart, crash, fold by what they learned at any earlier round, and merge at
+/// random. A round makes all writes known.
+#[test]
+fn concurrent_folds_keep_the_sum_and_the_laws_of_the_merge() {
+    let mut folds = 0;
+    for seed in 0..300 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let first = entry(&[(set("0"), at(1, 1, 0))]);
+        let (mut replicas, mut starts) = ([0; 3].map(|_| first.clone()), [0; 3]);
+        let (mut rounds, mut sum, mut history) = (vec![retired(0, &[])], 0, Vec::new());
+        let all = |replicas: &[Entry; 3]| merged(&merged(&replicas[0], &replicas[1]), &replicas[2]);
+        for hlc in 2..150 {
+            let (one, other) = (rng.usize(..3), rng.usize(..3));
+            let actor_of = |index: usize| actor(index as u16 + 1, starts[index]);
+            match rng.u8(..10) {
+                0 => {
+                    replicas = [0; 3].map(|_| all(&replicas));
+                    rounds.push(retired(hlc, &[0, 1, 2].map(actor_of)));
+                }
+                1 | 2 => starts[one] += 1,
+                3 => replicas[one] = merged(&replicas[one], &replicas[other]),
+                4 => {
+                    let watermark = Watermark::from(rounds[rng.usize(..rounds.len())].watermark);
+                    replicas[one].collect_below(&watermark, Hlc::ZERO);
+                }
+                _ => {
+                    let (round, amount) = (&rounds[rng.usize(..rounds.len())], rng.i128(-99..99));
+                    folds += usize::from(replicas[one].fold_increments(round));
+                    add(&mut replicas[one], amount, Dot::new(Hlc(hlc), actor_of(one)));
+                    history.push(replicas[one].clone());
+                    sum += amount;
+                }
+            }
+            assert_eq!(value(&all(&replicas)), sum, "seed {seed}, at {hlc}");
+        }
+        let [a, b, c] = [0; 3].map(|_| &history[rng.usize(..history.len())]);
+        assert_eq!(violated_law((a, b, c), Entry::merge), None, "seed {seed}");
+        assert_eq!(value(&merged(a, &all(&replicas))), sum, "seed {seed}");
+    }
+    assert!(folds > 1_000, "{folds}");
+}
