@@ -3,6 +3,7 @@
 import hashlib
 import select
 import shlex
+import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -26,6 +27,8 @@ class Load:
     scripts: Sequence[str] = ()
     # Run once for each key, on an empty server.
     fill: Operation = ()
+    # The pause after it.
+    rest_seconds: int = 0
     # Run as often as the load, before and after each round, so that all rounds meet the same data.
     before: Operation = ()
     after: Operation = ()
@@ -90,6 +93,7 @@ class Player:
             send_all(self.servers.port, [["FLUSHALL"], *scripts])
             if load.fill:
                 self.play(load, load.keys, load.fill)
+                time.sleep(load.rest_seconds)
         if load.before:
             self.play(load, count, load.before)
         used = self.play(load, count)

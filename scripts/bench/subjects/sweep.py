@@ -1,5 +1,7 @@
 """Every data command, with 1 and 100 elements, on small and on large values.
 
+Some also run on values that Kvorum has compressed, or moved to disk. Valkey has all in memory.
+
 A case is `[BEFORE >] COMMAND [< AFTER]`. Only COMMAND is measured; the others provide what it
 removes, or remove what it adds. In these words, a bracket is repeated for each element:
 
@@ -11,6 +13,7 @@ removes, or remove what it adds. In these words, a bracket is repeated for each 
 """
 
 import functools
+import json
 import random
 import re
 from collections.abc import Iterator
@@ -34,6 +37,10 @@ EXPIRE K 600; PEXPIRE K 600000; EXPIREAT K 4000000000; PEXPIREAT K 4000000000000
 SETEX D 600 V > PERSIST D < DEL D; SET D V > RENAME D scratch; SET D V > RENAMENX D D2 < DEL D2
 COPY K scratch REPLACE; DUMP K; OBJECT ENCODING K; RANDOMKEY; DBSIZE; SCAN 0 COUNT C
 """
+RESTED_BITMAPS = """
+GET K; STRLEN K; GETRANGE K 10 29; GETBIT K I; BITCOUNT K; BITPOS K 1; BITFIELD_RO K [GET u8 I]
+"""
+COLD_STRINGS = "GET K; STRLEN K; GETRANGE K 10 29; EXISTS K; TTL K; EXPIRE K 600; SET K W"
 COUNTERS = "INCR K; DECR K; INCRBY K 3; DECRBY K 3; INCRBYFLOAT K 0.5"
 HYPERLOGLOGS = "PFADD K [M]; PFADD K [N] < FILL; PFCOUNT K; PFCOUNT K L; PFMERGE scratch K L"
 HASHES = """
@@ -87,6 +94,12 @@ PLACEHOLDER_NAMES = {
 }
 
 LARGE_STRING = random.Random(1).randbytes(10**6)
+COLD_STRING = LARGE_STRING[:1_000]
+TEXT = json.dumps([{"id": nth * 7_919, "name": f"item {nth}", "sold": False} for nth in range(40)])
+BITMAP_BITS = 10**7
+
+# Kvorum compresses an edited string once it has rested for ten seconds.
+REST_SECONDS = 12
 
 # Cases with an index get this many operations, each with another one.
 VARIANTS = 64
@@ -105,11 +118,23 @@ class Shape:
     fill: str
     size: int
     keys: int
+    string: str | bytes = VALUE
+    rest_seconds: int = 0
+    # More arguments for Kvorum.
+    flags: str = ""
 
 
 def shapes() -> Iterator[Shape]:
     yield Shape("small string", STRINGS + SMALL_STRINGS, "SET K W", len(VALUE), 10_000)
-    yield Shape("large string", STRINGS, "SET K W", len(LARGE_STRING), 1)
+    yield Shape("large string", STRINGS, "SET K W", len(LARGE_STRING), 1, LARGE_STRING)
+    yield Shape("compressed string", STRINGS, "SET K W", len(TEXT), 10_000, TEXT)
+    last_bit = f"SETBIT K {BITMAP_BITS - 1} 1"
+    yield Shape("rested bitmap", RESTED_BITMAPS, last_bit, BITMAP_BITS, 1, rest_seconds=REST_SECONDS)
+    # A tenth of the values fit.
+    limit = "--maxmemory 24mb"
+    yield Shape(
+        "cold string", COLD_STRINGS, "SET K W", len(COLD_STRING), 50_000, COLD_STRING, flags=limit
+    )
     yield Shape("counter", COUNTERS, "SET K 1", 1, 10_000)
     for kind, cases, fill in (
         ("HyperLogLog", HYPERLOGLOGS, "PFADD K [M]"),
@@ -127,7 +152,7 @@ def expand(text: str, shape: Shape, count: int, rng: random.Random | None) -> Co
 
     def word_of(word: str, nth: int) -> str | bytes:
         if word == "W":
-            return VALUE if shape.size == len(VALUE) else LARGE_STRING
+            return shape.string
         words = {
             "K": "key:__key_index_",
             "L": "other:__key_index_",
@@ -146,7 +171,7 @@ def expand(text: str, shape: Shape, count: int, rng: random.Random | None) -> Co
     head, *bracket = re.split(r"[\[\]]", text)
     repeated = bracket[0].split() if bracket else []
     words = [word_of(word, 0) for word in head.split()]
-    return words + [word_of(word, nth) for nth in range(count) for word in repeated]
+    return words + [word_of(word, nth) for nth in range(count if repeated else 0) for word in repeated]
 
 
 @functools.cache
@@ -178,6 +203,7 @@ def load_of(case: str, shape: Shape, count: int) -> Load:
         fill=fill_of(shape),
         before=unmeasured(before),
         after=unmeasured(after),
+        rest_seconds=shape.rest_seconds,
         needs_refill=after == "FILL",
         keys=shape.keys,
         range=shape.size,
@@ -195,4 +221,5 @@ def loads(shape: Shape) -> Iterator[Load]:
 def run(options: Options) -> Rows:
     """Every data command on small and large values, beside Valkey with AOF."""
     for shape in shapes():
-        yield from replay(options, beside_valkey(options), loads(shape), round_seconds=0.1)
+        servers = beside_valkey(options, flags=shape.flags)
+        yield from replay(options, servers, loads(shape), round_seconds=0.1)
