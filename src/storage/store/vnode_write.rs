@@ -26,6 +26,7 @@ use super::overflow::recall::recall;
 use super::plain_tombstone::{delete_plain, put_over_tombstone};
 use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
+use kvorum_anti_entropy::merkle::bucket_of;
 use kvorum_base::branch_hint::cold_path;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::{Actor, NodeId};
@@ -778,6 +779,10 @@ impl VnodeWrite<'_> {
 
     #[inline(never)] // One copy for several hot callers.
     pub(super) fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats) {
+        // A single node needs no Merkle tree, whose bucket would be a cache miss.
+        if self.store.is_single_node() {
+            self.vnode.stale.insert(bucket_of(hash));
+        }
         self.vnode.reaccount(hash, old, new, self.now);
         if old.size != new.size {
             self.resize_blocks(old.size, new.size);
