@@ -6,8 +6,9 @@
 //! ```
 //!
 //! One is written once the log has grown by its size, and sooner if those writes had to read pages,
-//! as their replay will. So the time of a start depends on `maxmemory` alone. A scan that frees
-//! segments writes one before it removes them, and is therefore made about as long.
+//! as their replay will. So the time of a start depends on `maxmemory` alone. A burst of writes may
+//! go further, since each checkpoint syncs pages that would soon have been replaced. A scan that
+//! frees segments writes one before it removes them, and is therefore made about as long.
 //!
 //! Invariant: the extents of a checkpoint are freed only once its removal is durable.
 
@@ -42,6 +43,11 @@ const INTERVAL_SIZE_MIN: Threshold<u64> = Threshold { product: 4 << 20, tests: 8
 /// one too often.
 const LONG_LOG_INTERVALS: u64 = 8;
 
+/// Within this time after a checkpoint, the log may grow by so many intervals.
+const BURST_TIME: Threshold<Duration> =
+    Threshold { product: Duration::from_secs(10), tests: Duration::ZERO };
+const BURST_INTERVALS: u64 = 4;
+
 /// Reading a page takes as long as replaying so many bytes.
 const PAGE_READ_COST: u64 = 192;
 
@@ -61,12 +67,20 @@ pub(super) struct Checkpointer {
     last_growth: u64,
     /// The page reads until then.
     last_reads: u64,
+    written_at: Option<Instant>,
     failed_at: Option<Instant>,
 }
 
 impl Checkpointer {
     pub(super) fn new(log: Arc<Log>, store: Arc<Store>) -> Checkpointer {
-        Checkpointer { log, store, last_growth: 0, last_reads: 0, failed_at: None }
+        Checkpointer {
+            log,
+            store,
+            last_growth: 0,
+            last_reads: 0,
+            written_at: None,
+            failed_at: None,
+        }
     }
 
     /// The bytes that the start has replayed, and those appended since.
@@ -104,12 +118,16 @@ impl Checkpointer {
     /// Writes a checkpoint if one is due, or removes one that is no longer wanted.
     pub(super) fn step(&mut self, is_stopped: &dyn Fn() -> bool) {
         let Some(pages) = self.pages_if_wanted() else { return self.discard() };
-        let interval = self.interval();
+        let is_burst = self.written_at.is_some_and(|at| at.elapsed() < BURST_TIME.get());
+        let (interval, retained_max) = match is_burst {
+            true => (BURST_INTERVALS * self.interval(), pages.used()),
+            false => (self.interval(), pages.used() / 2),
+        };
         let (bytes, reads) =
             (self.log_growth() - self.last_growth, pages.reads() - self.last_reads);
         let is_due = bytes + reads * PAGE_READ_COST >= interval && self.has_tail()
             || match pages.may_have_checkpoint() {
-                true => pages.checkpoint_bytes() >= interval.max(pages.used() / 2),
+                true => pages.checkpoint_bytes() >= self.interval().max(retained_max),
                 false => self.is_log_long(),
             };
         if is_due {
@@ -180,7 +198,7 @@ impl Checkpointer {
             Ok((manifest, size)) => {
                 let old = self.store.checkpoint.durable.lock().replace((manifest, size));
                 pages.expire_earlier_checkpoints(old.map(|(old, _)| old.stamp));
-                (self.last_growth, self.last_reads) = counts;
+                ((self.last_growth, self.last_reads), self.written_at) = (counts, Some(began));
                 self.store.checkpoint.written.fetch_add(1, Relaxed);
                 debug!(size, milliseconds = began.elapsed().as_millis(), "wrote a checkpoint");
             }
