@@ -65,6 +65,24 @@ pub(crate) fn count_absent(elements: &CollectionView<'_>, args: &[&[u8]], stride
     distinct(args.iter().step_by(stride).copied().filter(|name| !elements.contains(name))).count()
 }
 
+/// To remove so many names, and a large share of the elements, a table costs less than searches.
+const TABLE_LEN_MIN: usize = 24;
+
+/// A longer collection is not scanned by a search.
+const TABLE_LEN_MAX: usize = 256;
+
+/// The removals of the distinct `names` that are among the elements.
+#[inline]
+fn removals_of<'a>(fields: &CollectionView<'_>, names: &[&'a [u8]]) -> Vec<Edit<'a>> {
+    let names = names.iter().copied();
+    let lens = TABLE_LEN_MIN..=(2 * names.len()).min(TABLE_LEN_MAX);
+    if names.len() < TABLE_LEN_MIN || !lens.contains(&fields.len()) {
+        return distinct(names).filter(|name| fields.contains(name)).map(Edit::remove).collect();
+    }
+    let mut left: HashSet<_> = fields.members().map(|member| member.name).collect();
+    names.filter(|&name| left.remove(name)).map(Edit::remove).collect()
+}
+
 /// Removes the named elements and replies with the number that existed (HDEL, SREM, ZREM).
 pub(crate) fn remove_named<'a>(
     call: &mut CommandContext<'a, '_>,
@@ -74,9 +92,7 @@ pub(crate) fn remove_named<'a>(
     let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), kind)?;
-    let named = distinct(call.args[2..].iter().copied());
-    let removals: Vec<Edit<'a>> =
-        named.filter(|name| fields.contains(name)).map(Edit::remove).collect();
+    let removals = removals_of(&fields, &call.args[2..]);
     call.reply.integer(removals.len() as i64);
     if !removals.is_empty() {
         call.mutations.push((key, Mutation::edit(kind, removals), events));

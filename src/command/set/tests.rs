@@ -36,6 +36,16 @@ fn new_set(name: &'static str) -> Mutation<'static> {
     Mutation::create(ValueKind::Set, None, vec![Element::member(name.as_bytes())])
 }
 
+#[test]
+fn removal_of_many_names_counts_each_member_once() {
+    let names =
+        |range: std::ops::Range<u32>| String::from_iter(range.map(|nth| format!(" m{nth}")));
+    let mut model = Model::new();
+    run(&mut model, &format!("SADD p{}", names(0..60)));
+    assert_eq!(run(&mut model, &format!("SREM p{}{}", names(20..70), names(30..40))), ":40\r\n");
+    assert_eq!(run(&mut model, "SCARD p"), ":20\r\n");
+}
+
 /// A request, its exact reply and its mutations.
 type Case = (&'static str, &'static str, Vec<(&'static str, Mutation<'static>)>);
 
