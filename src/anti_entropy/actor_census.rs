@@ -11,12 +11,13 @@ use std::sync::Arc;
 
 use kvorum_base::id::Actor;
 use kvorum_base::shared_sort::SharedSort;
-use kvorum_base::time::Hlc;
+use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_causality::retirement::RetiredActors;
 
 use super::gc_watermark::GcWatermarks;
 
-/// For so long after the loss of several disks, their increments can return without conflict.
+/// A disk that was not mounted, or was replaced by its snapshot, may have the only copy of a retired
+/// actor's last writes, and no member can tell. It has this long to return.
 const LOST_DISK_WAIT_MS: u64 = 7 * 24 * 3_600_000;
 
 #[derive(Debug)]
@@ -40,24 +41,18 @@ impl ActorCensus {
         self.0 = [Some(Census { live: live.into(), up_to, promised }), self.0[0].take()];
     }
 
-    /// What follows from a `watermark` that this process has confirmed. `lost_at`: when disks were
-    /// last lost that may have had the only copies of a write.
-    pub fn retired_at(&self, watermark: Hlc, lost_at: Hlc) -> Option<RetiredActors> {
+    /// What follows from a `watermark` that this process has confirmed.
+    pub fn retired_at(&self, watermark: Hlc) -> Option<RetiredActors> {
         let census = self.0.iter().flatten().find(|census| census.promised < watermark)?;
-        let is_recent = watermark.ms().0 < lost_at.ms().0.saturating_add(LOST_DISK_WAIT_MS);
-        Some(RetiredActors {
-            live: census.live.clone(),
-            up_to: census.up_to.min(watermark),
-            watermark,
-            lost_at: if is_recent { lost_at } else { Hlc::ZERO },
-        })
+        let waited = Hlc::at(UnixMs(watermark.ms().0.saturating_sub(LOST_DISK_WAIT_MS)));
+        Some(RetiredActors { live: census.live.clone(), up_to: census.up_to.min(waited) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use kvorum_base::id::NodeId;
-    use kvorum_base::time::{Dot, UnixMs};
+    use kvorum_base::time::Dot;
 
     use super::*;
     use crate::gc_watermark::WatermarkMessage;
@@ -69,32 +64,34 @@ mod tests {
         Hlc::at(UnixMs(ms))
     }
 
-    /// A round at 10 with the old actor, and the start of one at 20 with the new one.
-    fn after_restart() -> ActorCensus {
+    /// A round at `ms` with the old actor, and the start of the next one with the new one.
+    fn after_restart(ms: u64) -> ActorCensus {
         let mut watermarks = GcWatermarks::new(NodeId(1), [NodeId(1), NodeId(2)], 1, 10);
         let mut census = ActorCensus::default();
+        watermarks.on_message(NodeId(2), &WatermarkMessage { promised: at(ms), ..<_>::default() });
         census.take(vec![OLD], &watermarks);
-        watermarks.promise(at(10), UnixMs(10));
-        watermarks.on_message(NodeId(2), &WatermarkMessage { promised: at(10), ..<_>::default() });
+        watermarks.promise(at(ms), UnixMs(ms));
         census.take(vec![Actor(9), NEW], &watermarks);
         census
     }
 
-    #[test]
-    fn actor_retires_only_with_a_watermark_that_it_cannot_have_confirmed() {
-        let is_retired = |dot: Dot, watermark: u64| {
-            after_restart().retired_at(at(watermark), Hlc::ZERO).is_some_and(|it| it.covers(dot))
-        };
-        assert!(is_retired(Dot::new(at(5), OLD), 20));
-        assert!(!is_retired(Dot::new(at(5), OLD), 10));
-        assert!(!is_retired(Dot::new(at(5), NEW), 20));
-        assert!(!is_retired(Dot::new(at(15), Actor(1)), 20), "it may have started since");
-        assert_eq!(after_restart().retired_at(Hlc::ZERO, Hlc::ZERO), None);
+    fn is_retired(census: &ActorCensus, (actor, ms): (Actor, u64), watermark_ms: u64) -> bool {
+        census.retired_at(at(watermark_ms)).is_some_and(|it| it.covers(Dot::new(at(ms), actor)))
     }
 
     #[test]
-    fn lost_disks_are_awaited_for_a_week() {
-        let lost_at = |watermark| after_restart().retired_at(at(watermark), at(3)).unwrap().lost_at;
-        assert_eq!([LOST_DISK_WAIT_MS, LOST_DISK_WAIT_MS + 3].map(lost_at), [at(3), Hlc::ZERO]);
+    fn actor_retires_only_with_a_watermark_that_it_cannot_have_confirmed() {
+        let (census, round) = (&after_restart(2 * LOST_DISK_WAIT_MS), 2 * LOST_DISK_WAIT_MS);
+        assert!(is_retired(census, (OLD, 5), round + 10));
+        assert!(!is_retired(census, (OLD, 5), round));
+        assert!(!is_retired(census, (NEW, 5), round + 10));
+    }
+
+    #[test]
+    fn only_a_write_from_before_the_census_and_the_last_week_shows_a_retirement() {
+        let census = &after_restart(10);
+        assert!(!is_retired(census, (OLD, 5), LOST_DISK_WAIT_MS + 4));
+        assert!(is_retired(census, (OLD, 5), LOST_DISK_WAIT_MS + 5));
+        assert!(!is_retired(census, (Actor(1), 15), 2 * LOST_DISK_WAIT_MS), "it may be new");
     }
 }

@@ -10,12 +10,8 @@ use kvorum_base::time::{Dot, Hlc};
 pub struct RetiredActors {
     /// The actors that may still write, sorted.
     pub live: Arc<[Actor]>,
-    /// Any other actor with a write up to here is retired. One with only later writes may be new.
+    /// Any other actor with a write up to here is retired. All replicas know those writes.
     pub up_to: Hlc,
-    /// A common watermark that was agreed after their retirement.
-    pub watermark: Hlc,
-    /// A value from up to here may have increments on a lost disk that can still return.
-    pub lost_at: Hlc,
 }
 
 impl RetiredActors {

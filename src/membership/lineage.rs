@@ -90,12 +90,6 @@ impl Lineage {
         self.fork >> COUNT_SHIFT > other.fork >> COUNT_SHIFT
     }
 
-    /// Whether the only copies of a write may have been lost since a directory had the `earlier` one.
-    /// A new directory's first fork does not show that.
-    pub fn follows_loss_since(&self, earlier: &Lineage) -> bool {
-        earlier.fork > 0 && !self.shares_fork_with(earlier)
-    }
-
     /// Whether each knows a fork, but not the same one.
     pub(crate) fn is_rival_of(&self, other: &Lineage) -> bool {
         self.fork.min(other.fork) >> MINOR_BITS > 0 && !self.shares_fork_with(other)

@@ -5,29 +5,32 @@
 //! timestamp T, it is the sum of that node's actors whose last increment is up to T:
 //!
 //! ```text
-//!   n1.a +5 at 10    n1.b +2 at 20    n1.c +1 at 40, live    ──►    fold +7 at 39    n1.c +1 at 40
+//!   n1.a +5 at 10    n1.b +2 at 20    n1.c +1 at 40    ──►    fold +7 at 39    n1.c +1 at 40
 //! ```
 //!
 //! That sum follows from T alone, so concurrent folds merge like other increments: the later one
 //! includes the earlier. A merge then drops the increments that the fold covers. The actor that
 //! created the base is never folded, because fragments carry its increment with the base.
 //!
+//! T is just before an increment of the same node that stays. That shows since when the others are
+//! retired, and keeps the node's later writes above T whatever its clock says.
+//!
 //! A coordinator folds as part of an increment, and replicates the full state. The fold actor's
-//! component of the version vector is the last write that may have removed a value of the folded
-//! actors. Once all replicas know that write, the components of those actors can go as well, even if
-//! the key never rests.
+//! component of the version vector is that write, or a later one that has removed a sibling. Once all
+//! replicas know it, the components of the folded actors can go as well, even if the key never rests.
 
 use kvorum_base::shared_sort::SharedSort;
-use kvorum_base::time::{Dot, Hlc};
+use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_causality::context::CausalContext;
 use kvorum_causality::retirement::RetiredActors;
 use kvorum_causality::watermark::Watermark;
 
 use super::entry::Entry;
+use super::mutation::{Amount, Mutation};
 use super::number::{add_amounts, clamp_finite};
 use super::register::{Increment, Register, Sibling};
 
-/// A fold pays only if it replaces two increments, which the base's creator does not have.
+/// A fold pays only if it replaces two increments.
 pub(super) const FOLDED_MIN: usize = 2;
 
 impl Sibling {
@@ -59,22 +62,20 @@ impl Sibling {
 
     /// The dots of the folds that are due.
     fn due_folds(&self, retired: &RetiredActors) -> impl Iterator<Item = Dot> {
-        let increments = if self.dot.hlc > retired.lost_at { &self.increments[..] } else { &[] };
         // The actors of a node are adjacent, apart from numbered ones of large node ids.
-        let by_node = increments.chunk_by(|a, b| a.actor.fold_actor() == b.actor.fold_actor());
-        by_node.filter(|of_node| of_node.len() >= FOLDED_MIN).filter_map(|of_node| {
+        let by_node = self.increments.chunk_by(|a, b| a.actor.fold_actor() == b.actor.fold_actor());
+        by_node.filter(|of_node| of_node.len() > FOLDED_MIN).filter_map(|of_node| {
             let actor = of_node[0].actor.fold_actor()?;
             let dots = || {
                 let is_foldable = |dot: &Dot| dot.actor != self.dot.actor;
                 let all = self.increments.iter().map(Increment::dot);
                 all.filter(|dot| dot.actor.fold_actor() == Some(actor)).filter(is_foldable)
             };
-            // As late as possible, so that it also covers what a retired actor's lost disk has.
-            let kept = dots().filter(|&dot| dot.actor != actor && !retired.covers(dot));
-            let hlc = kept.map(|dot| Hlc(dot.hlc.0.saturating_sub(1)));
-            let hlc = hlc.fold(retired.watermark, Hlc::min);
-            (dots().filter(|dot| dot.hlc <= hlc).count() >= FOLDED_MIN)
-                .then_some(Dot::new(hlc, actor))
+            let last_old = dots().filter(|dot| dot.hlc <= retired.up_to).max()?;
+            let live = dots().filter(|&dot| dot.actor != actor && !retired.covers(dot));
+            let kept = live.fold(last_old, Dot::min).hlc;
+            (dots().filter(|dot| dot.hlc < kept).count() >= FOLDED_MIN)
+                .then(|| Dot::new(Hlc(kept.0 - 1), actor))
         })
     }
 
@@ -107,23 +108,30 @@ pub(super) fn is_any_folded(old: &Register, new: &Register, before: Hlc) -> bool
 }
 
 impl Entry {
-    /// Folds what is due, and returns whether there was any. The caller must then apply a write of
-    /// its own, and replicate the full state.
-    pub fn fold_increments(&mut self, retired: &RetiredActors) -> bool {
-        let mut is_any = false;
-        for sibling in self.string.siblings_mut() {
-            for fold in Vec::from_iter(sibling.due_folds(retired)) {
-                sibling.fold(fold);
-                let last = Dot::new(self.context.hlc_max().max(fold.hlc), fold.actor);
-                self.context.merge(&CausalContext::up_to(last, 0));
-                is_any = true;
-            }
+    /// Applies an increment on a replica as [`Entry::apply`] does, if a fold is due with it. Returns
+    /// whether it did; the full state must then be replicated.
+    ///
+    /// Only the incremented value is folded: a token that has seen another one must still remove it.
+    pub fn increment_and_fold(
+        &mut self,
+        (amount, dot): (Amount, Dot),
+        retired: &RetiredActors,
+        now: UnixMs,
+    ) -> bool {
+        let Some(winner) = self.string.winner_mut() else { return false };
+        let folds = Vec::from_iter(winner.due_folds(retired));
+        if folds.is_empty() {
+            return false;
         }
-        is_any
+        folds.into_iter().for_each(|fold| winner.fold(fold));
+        self.apply(&Mutation::Increment(amount), dot, now)
+            .expect("a replica takes every increment");
+        self.record_fold_write(dot.hlc);
+        true
     }
 
-    /// Records that the write at `hlc` may have removed a sibling, while a folded one stays.
-    pub(super) fn record_partial_removal(&mut self, hlc: Hlc) {
+    /// Records that the write at `hlc` has folded, or may have removed a sibling of a folded value.
+    pub(super) fn record_fold_write(&mut self, hlc: Hlc) {
         for fold in self.string.siblings().iter().flat_map(Sibling::folds) {
             self.context.merge(&CausalContext::up_to(Dot::new(hlc, fold.actor), 0));
         }

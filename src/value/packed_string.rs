@@ -61,7 +61,7 @@ impl<'a> PackedString<'a> {
         hasher.meta(self.meta.dot).plus(hasher.sibling(&self.sibling()))
     }
 
-    /// Whether [`Entry::fold_increments`] would change it.
+    /// Whether [a fold is due](Entry::increment_and_fold).
     #[inline]
     pub(super) fn can_fold(&self, retired: &RetiredActors) -> bool {
         self.vector.has_more_actors_than(FOLDED_MIN) && self.sibling().can_fold(retired)

@@ -150,7 +150,7 @@ impl<'a> PackedValue<'a> {
         }
     }
 
-    /// Whether [`Entry::fold_increments`] would change it.
+    /// Whether [a fold is due](Entry::increment_and_fold).
     #[inline]
     pub fn can_fold(&self, retired: &RetiredActors) -> bool {
         matches!(&self.0, PackedForm::String(string) if string.can_fold(retired))

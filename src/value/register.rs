@@ -358,11 +358,6 @@ impl Register {
         &self.siblings
     }
 
-    /// The same, to change their increments.
-    pub(super) fn siblings_mut(&mut self) -> &mut [Sibling] {
-        &mut self.siblings
-    }
-
     /// Whether the register has no values.
     pub fn is_empty(&self) -> bool {
         self.siblings.is_empty()

@@ -408,7 +408,7 @@ impl GcService {
         }
         let is_due = next != current || store.has_purge_due(vnode);
         if is_due {
-            let retired = self.census.lock().retired_at(common, self.engine.node_state.lost_at());
+            let retired = self.census.lock().retired_at(common);
             store.write(vnode, now, |keys| {
                 keys.raise_watermark(next);
                 keys.set_retired_actors(retired);

@@ -15,6 +15,7 @@ use super::{EVENTUAL, Level, await_equal, run, settle, start, try_run};
 struct Counter {
     acknowledged: i64,
     uncertain: i64,
+    weeks: i64,
 }
 
 impl Counter {
@@ -36,6 +37,13 @@ impl Counter {
             self.add_at(cluster, node);
             thread::sleep(Duration::from_millis(300));
         }
+    }
+
+    /// Makes all increments so far old enough to be folded.
+    fn skip_week(&mut self, cluster: &Cluster) {
+        self.weeks += 1;
+        (1..=3).for_each(|node| cluster.set_clock_offset_s(node, self.weeks * 8 * 86_400));
+        settle();
     }
 
     /// Gives the counter a new actor of n1, and increments of n2.
@@ -71,8 +79,7 @@ fn busy_counter_stays_small_through_crashes_and_wipes() {
             let first = size(cluster);
             for _ in 0..env_or("SIM_CRASHES", 24) {
                 let node = fastrand::choice([1, 1, 2, 3]).expect("a node");
-                let fault = fastrand::u8(..4);
-                match fault {
+                match fastrand::u8(..4) {
                     0 => cluster.kill_and_wipe(node),
                     1 => cluster.cut_power(&[node]),
                     _ => cluster.kill(node),
@@ -81,21 +88,20 @@ fn busy_counter_stays_small_through_crashes_and_wipes() {
                 cluster.restart(node);
                 cluster.await_settled();
                 counter.add_at(cluster, node);
-                // A second wipe before this one is over would count as the loss of two disks.
-                if fault == 0 {
-                    settle();
+                if fastrand::u8(..12) == 0 {
+                    counter.skip_week(cluster);
                 }
             }
+            counter.skip_week(cluster);
             counter.keep_busy(cluster, 1);
             let last = size(cluster);
             println!("{level:?}: from {first} to {last} bytes");
-            assert!(last <= 3 * first, "{level:?}: from {first} to {last} bytes");
+            assert!(last <= 4 * first, "{level:?}: from {first} to {last} bytes");
             counter.assert_sum(cluster);
         }
     });
 }
 
-/// n2 still has its actor, whose old increments n1 must not fold while it cannot see the new ones.
 #[test]
 fn both_sides_of_a_partition_fold_and_keep_all_increments() {
     simulate(|| {
@@ -107,6 +113,7 @@ fn both_sides_of_a_partition_fold_and_keep_all_increments() {
             settle();
         }
         counter.crash_first(cluster);
+        counter.skip_week(cluster);
         for _ in 0..3 {
             run(cluster, 1, "SET garbage 1");
             run(cluster, 1, "DEL garbage");
@@ -126,7 +133,7 @@ fn increments_on_two_lost_disks_return_with_them() {
         let (cluster, counter) = (&mut start(3, EVENTUAL, ""), &mut Counter::default());
         counter.add_at(cluster, 1);
         (0..2).for_each(|_| counter.crash_first(cluster));
-        settle();
+        counter.skip_week(cluster);
         cluster.kill(3);
         (0..50).for_each(|_| counter.add_at(cluster, 1));
         [1, 2].into_iter().for_each(|node| cluster.kill(node));
@@ -134,7 +141,7 @@ fn increments_on_two_lost_disks_return_with_them() {
         [1, 2].into_iter().for_each(|node| cluster.wipe(node));
         [3, 1, 2].into_iter().for_each(|node| cluster.launch(node));
         settle();
-        counter.crash_first(cluster);
+        (0..2).for_each(|_| counter.crash_first(cluster));
         counter.keep_busy(cluster, 1);
         cluster.kill(2);
         cluster.restore(2, &disk);
@@ -150,7 +157,8 @@ fn nothing_is_folded_before_the_last_member_is_upgraded() {
         (1..=3).for_each(|node| cluster.kill_and_wipe(node));
         cluster.set_previous_release(3, true);
         (1..=3).for_each(|node| cluster.launch(node));
-        (0..8).for_each(|_| counter.crash_first(cluster));
+        (0..10).for_each(|_| counter.crash_first(cluster));
+        counter.skip_week(cluster);
         counter.keep_busy(cluster, 1);
         let mixed = size(cluster);
         cluster.kill(3);

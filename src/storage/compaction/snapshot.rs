@@ -209,7 +209,6 @@ fn restored_state(state: &NodeStateFile) -> NodeStateFile {
         stamp: state.stamp.clone(),
         lineage: state.lineage,
         forked_at: state.forked_at,
-        lost_at: state.lost_at,
         has_sole_copies: state.has_sole_copies,
         partial_repair: state.partial_repair,
         rotated_identity: state.rotated_identity.clone(),

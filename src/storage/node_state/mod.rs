@@ -228,7 +228,6 @@ impl NodeState {
             stamp: Some(lock.stamp.clone()),
             lineage,
             forked_at: before.as_ref().map_or(Hlc::ZERO, |old| old.forked_at),
-            lost_at: before.as_ref().map_or(Hlc::ZERO, |old| old.lost_at),
             has_sole_copies: before.as_ref().is_some_and(|old| old.has_sole_copies),
             partial_repair: before.as_ref().map(|old| old.partial_repair).unwrap_or_default(),
             directory,
@@ -343,25 +342,12 @@ impl NodeState {
         self.with_state(|state| state.forked_at)
     }
 
-    /// When it last learned that the only copies of a write may be lost.
-    pub fn lost_at(&self) -> Hlc {
-        self.with_state(|state| state.lost_at)
-    }
-
     /// Persists the directory's lineage.
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
     pub fn record_lineage(&self, lineage: Lineage, forked_at: Hlc) -> io::Result<()> {
-        // The members of a new cluster start forks too.
-        let has_peer_restarted = self.latest_incarnations.lock().iter().any(|(_, it)| it.start > 1);
-        self.update(|state| {
-            let is_any_restarted = has_peer_restarted || state.starts.last() > 1;
-            if is_any_restarted && lineage.follows_loss_since(&state.lineage) {
-                state.lost_at = forked_at;
-            }
-            (state.lineage, state.forked_at) = (lineage, forked_at);
-        })
+        self.update(|state| (state.lineage, state.forked_at) = (lineage, forked_at))
     }
 
     /// Whether the directory may have the only copy of an acknowledged write.

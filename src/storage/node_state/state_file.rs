@@ -21,7 +21,6 @@
 //! stamp 1835021-17…     of the file `lock` ([`super::dir_lock`])
 //! lineage 1c0ffee00c0 0 0   fork, resets and continuity ([`kvorum_membership::lineage`])
 //! forked 1a2b3c4d5e60000    the timestamp at which the node learned of that fork
-//! lost 1a2b3c4d5e60000      the same for the last one after a loss of several disks; only if so
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])
 //! clusters 00c0ffee00c0ffee 0badcafe0badcafe
 //! node 3                and further lines about the directory ([`super::directory_record`])
@@ -107,8 +106,6 @@ pub struct NodeStateFile {
     pub lineage: Lineage,
     /// When it learned of its last fork.
     pub forked_at: Hlc,
-    /// When it last learned that the only copies of a write may be lost.
-    pub lost_at: Hlc,
     /// Whether it has acknowledged a write alone, although the contract asks for more copies.
     pub has_sole_copies: bool,
     /// The unfinished repairs.
@@ -152,7 +149,6 @@ pub(super) fn format(state: &NodeStateFile) -> String {
         stamp,
         lineage,
         forked_at,
-        lost_at,
         has_sole_copies,
         partial_repair,
         passes_actor_on,
@@ -197,9 +193,6 @@ pub(super) fn format(state: &NodeStateFile) -> String {
     if *forked_at > Hlc::ZERO {
         text += &format!("forked {:x}\n", forked_at.0);
     }
-    if *lost_at > Hlc::ZERO {
-        text += &format!("lost {:x}\n", lost_at.0);
-    }
     if let Some(RotatedIdentity { seed, clusters }) = rotated_identity {
         let clusters: String = clusters.iter().map(|cluster| format!(" {cluster:016x}")).collect();
         text += &format!("seed {:016x}\nclusters{clusters}\n", seed.0);
@@ -230,7 +223,6 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
-            lost_at: Hlc::ZERO,
             has_sole_copies: false,
             partial_repair: PartialRepair::default(),
             passes_actor_on: false,
@@ -283,7 +275,6 @@ pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
         stamp: value("stamp").map(str::to_owned),
         lineage: value("lineage").map_or(Some(Lineage::default()), parse_lineage)?,
         forked_at: Hlc(u64::from_str_radix(value("forked").unwrap_or("0"), 16).ok()?),
-        lost_at: Hlc(u64::from_str_radix(value("lost").unwrap_or("0"), 16).ok()?),
         has_sole_copies: flag("sole") == Some(true),
         partial_repair: PartialRepair {
             is_local: flag("partial") == Some(true),
@@ -325,7 +316,6 @@ mod tests {
             stamp: None,
             lineage: Lineage::default(),
             forked_at: Hlc::ZERO,
-            lost_at: Hlc::ZERO,
             has_sole_copies: false,
             partial_repair: PartialRepair::default(),
             passes_actor_on: false,

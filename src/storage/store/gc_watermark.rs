@@ -316,7 +316,7 @@ impl VnodeWrite<'_> {
         }
     }
 
-    /// Lets increments [fold](Entry::fold_increments) these actors, until the watermark is lowered.
+    /// Lets increments [fold](Entry::increment_and_fold) these actors, until the watermark is lowered.
     pub fn set_retired_actors(&mut self, retired: Option<RetiredActors>) {
         self.vnode.gc.retired = retired;
     }

@@ -121,8 +121,9 @@ impl LocalWrite<'_> {
         if !self.journal.has_space_for(relogged_size(entry, change)) {
             return Err(ApplyError::NoSpace);
         }
-        if is_replica && self.retired.as_ref().is_some_and(|it| entry.fold_increments(it)) {
-            entry.apply(change, dot, now)?;
+        if let (true, Some(retired), &Mutation::Increment(by)) = (is_replica, &self.retired, change)
+            && entry.increment_and_fold((by, dot), retired, now)
+        {
             encode_full_state(out, key, entry);
             return Ok(RecordCoverage::FullState);
         }

@@ -28,7 +28,7 @@ fn add(counter: &mut Entry, amount: i128, dot: Dot) {
 fn retired(up_to: u64, live: &[Actor]) -> RetiredActors {
     let mut live = live.to_vec();
     live.sort();
-    RetiredActors { live: live.into(), up_to: Hlc(up_to), watermark: Hlc(up_to), lost_at: Hlc(0) }
+    RetiredActors { live: live.into(), up_to: Hlc(up_to) }
 }
 
 fn value(counter: &Entry) -> i128 {
@@ -46,40 +46,63 @@ fn after_crashes(starts: u32) -> Entry {
     counter
 }
 
-/// `counter` after a fold at `watermark`, and an increment of n2.
-fn folded(counter: &Entry, watermark: u64) -> Entry {
+/// Adds 1 as the write `dot` if a fold is due with it.
+fn fold(counter: &mut Entry, retired: &RetiredActors, dot: Dot) -> bool {
+    counter.increment_and_fold((Amount::Int(1), dot), retired, NOW)
+}
+
+/// `counter` after n2 has folded it with an increment at `hlc`.
+fn folded(counter: &Entry, hlc: u64) -> Entry {
     let mut counter = counter.clone();
-    assert!(counter.fold_increments(&retired(watermark, &[actor(2, 1)])));
-    add(&mut counter, 1, at(watermark + 5, 2, 1));
+    assert!(fold(&mut counter, &retired(hlc - 1, &[actor(2, 1)]), at(hlc, 2, 1)));
     counter
 }
 
 #[test]
 fn folded_counter_that_never_rests_loses_its_history_once_all_know_the_fold() {
-    let mut counter = after_crashes(100);
-    add(&mut counter, 1, at(2_003, 2, 1));
-    let mut counter = folded(&counter, 2_000);
-    assert!(
-        !counter.collect_below(&Hlc(2_002).into(), Hlc::ZERO),
-        "a write may have removed values"
-    );
-    assert!(counter.collect_below(&Hlc(2_003).into(), Hlc::ZERO));
-    assert_eq!((value(&counter), actors(&counter)), (102, 3));
+    let mut counter = folded(&after_crashes(100), 2_000);
+    add(&mut counter, 1, at(2_005, 2, 1));
+    assert!(!counter.collect_below(&Hlc(1_999).into(), Hlc::ZERO));
+    assert!(counter.collect_below(&Hlc(2_000).into(), Hlc::ZERO));
+    assert_eq!((value(&counter), actors(&counter)), (102, 4));
     let mut bytes = Vec::new();
     encode_full_state(&mut bytes, b"k", &counter);
-    assert!(bytes.len() < 130 && decode(&bytes).unwrap().1.verify(), "{}", bytes.len());
+    assert!(bytes.len() < 160 && decode(&bytes).unwrap().1.verify(), "{}", bytes.len());
 }
 
 #[test]
-fn fold_stops_before_a_live_actor_and_spares_a_value_from_before_a_loss() {
-    let mut counter = after_crashes(6);
-    assert!(!counter.fold_increments(&retired(100, &[actor(1, 3)])));
-    assert!(!counter.fold_increments(&RetiredActors { lost_at: Hlc(10), ..retired(100, &[]) }));
+fn fold_stops_before_a_live_actor_and_before_the_last_old_one() {
+    let (mut counter, next) = (after_crashes(6), at(200, 2, 1));
+    assert!(!fold(&mut counter, &retired(100, &[actor(1, 3)]), next));
+    assert!(!fold(&mut counter, &retired(39, &[]), next));
     let mut other = counter.clone();
-    assert!(counter.fold_increments(&retired(100, &[actor(1, 4)])));
-    assert!(!counter.fold_increments(&retired(100, &[actor(1, 4)])));
+    assert!(fold(&mut counter, &retired(100, &[actor(1, 4)]), next));
+    assert!(!fold(&mut counter, &retired(100, &[actor(1, 4)]), at(201, 2, 1)));
     add(&mut other, 1, at(101, 1, 4));
-    assert_eq!(value(&merged(&counter, &other)), 7);
+    assert_eq!(value(&merged(&counter, &other)), 8);
+}
+
+#[test]
+fn increment_by_a_clock_that_is_behind_outlasts_a_concurrent_fold() {
+    let mut cut_off = after_crashes(5);
+    let counter = folded(&cut_off, 1_000);
+    add(&mut cut_off, 100, at(51, 1, 6));
+    assert_eq!(value(&merged(&counter, &cut_off)), 106);
+}
+
+#[test]
+fn token_removes_what_it_has_seen_before_or_after_a_fold() {
+    let mut lagging = after_crashes(5);
+    let mut counter = folded(&lagging, 100);
+    counter.collect_below(&Hlc(99).into(), Hlc::ZERO);
+    apply(&mut lagging, &context_write(counter.context(), None), at(200, 3, 1));
+    assert!(lagging.is_tombstone());
+
+    let older = after_crashes(5);
+    let mut both = merged(&older, &entry(&[(set("7"), at(60, 2, 1))]));
+    assert!(!fold(&mut both, &retired(99, &[]), at(100, 2, 1)));
+    apply(&mut both, &context_write(older.context(), None), at(200, 3, 1));
+    assert_eq!(value(&both), 7);
 }
 
 #[test]
@@ -96,9 +119,10 @@ fn removal_of_another_sibling_delays_the_collection() {
 
 #[test]
 fn increment_that_returns_after_its_fold_is_reported_and_not_counted_twice() {
-    let known = after_crashes(4);
-    let mut returning = known.clone();
-    add(&mut returning, 1_000, at(41, 1, 4));
+    let mut returning = after_crashes(3);
+    let mut known = returning.clone();
+    add(&mut returning, 1_000, at(31, 1, 3));
+    add(&mut known, 1, at(40, 1, 4));
     let counter = folded(&known, 100);
     assert_eq!(value(&merged(&counter, &returning)), 5);
     assert!(correct(&returning, &counter, Hlc(200)).is_some_and(|it| it.removes_local));
@@ -127,13 +151,16 @@ fn concurrent_folds_keep_the_sum_and_the_laws_of_the_merge() {
                 1 | 2 => starts[one] += 1,
                 3 => replicas[one] = merged(&replicas[one], &replicas[other]),
                 4 => {
-                    let watermark = Watermark::from(rounds[rng.usize(..rounds.len())].watermark);
+                    let watermark = Watermark::from(rounds[rng.usize(..rounds.len())].up_to);
                     replicas[one].collect_below(&watermark, Hlc::ZERO);
                 }
                 _ => {
                     let (round, amount) = (&rounds[rng.usize(..rounds.len())], rng.i128(-99..99));
-                    folds += usize::from(replicas[one].fold_increments(round));
-                    add(&mut replicas[one], amount, Dot::new(Hlc(hlc), actor_of(one)));
+                    let (counter, dot) = (&mut replicas[one], Dot::new(Hlc(hlc), actor_of(one)));
+                    match counter.increment_and_fold((Amount::Int(amount), dot), round, NOW) {
+                        true => folds += 1,
+                        false => add(counter, amount, dot),
+                    }
                     history.push(replicas[one].clone());
                     sum += amount;
                 }

@@ -1,6 +1,7 @@
 //! Checkpoints on a simulated disk. Each start from one is also compared with a full replay.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -22,6 +23,7 @@ use kvorum_value::fixtures::{KINDS, addition};
 use kvorum_value::mutation::{Amount, Expire, Mutation};
 use kvorum_value::record::decode_with_seed;
 use kvorum_value::string_patch::StringEdit;
+use kvorum_value::view::ValueKind;
 
 use super::compaction::{ACTOR, LAYOUT, NOW, StoreFixture, UNREPLICATED, log_dir, vnode_of};
 
@@ -265,16 +267,23 @@ fn checkpoint_that_compaction_has_passed_brings_no_deleted_key_back() {
     assert!(digests(&again) == digests(&rig) && !again.store.checkpoint.was_restored());
 }
 
-/// The stubs of the old checkpoint name the removed segments.
+/// The stubs of the old checkpoint name the removed segments, and the Joins since then need those.
 #[test]
 fn long_log_has_a_checkpoint_at_each_step_of_its_compaction() {
     let (disk, mut rng) = (SimDisk::default(), Rng::with_seed(3));
     let mut rig = open(&disk);
+    let add_fields = |store: &Store, fields: Range<usize>| {
+        let edits = fields.map(|field| addition(ValueKind::Hash, field));
+        let change = Mutation::edit(ValueKind::Hash, edits);
+        (0..20).for_each(|nth| write(store, &key(KEYS + nth), &change));
+    };
+    add_fields(&rig.store, 0..20);
     for nth in 0..2 * KEYS {
         put(&rig.store, nth % KEYS, &Vec::from_iter((0..900).map(|_| rng.u8(..))));
     }
     rig.log.roll().unwrap();
     rig.compactor.step();
+    add_fields(&rig.store, 20..21);
     assert!(rig.shared.request());
     let (mut removed, mut scans) = (0, 0);
     while rig.shared.status().requested {

@@ -39,7 +39,6 @@ fn node_state_file() -> NodeStateFile {
         partial_repair: Default::default(),
         passes_actor_on: false,
         forked_at: Default::default(),
-        lost_at: Default::default(),
         stamp: None,
         lineage: Default::default(),
         record_level: crate::node_state::state_file::RecordLevel::DocumentPatches,
