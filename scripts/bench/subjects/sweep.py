@@ -37,7 +37,7 @@ EXPIRE K 600; PEXPIRE K 600000; EXPIREAT K 4000000000; PEXPIREAT K 4000000000000
 SETEX D 600 V > PERSIST D < DEL D; SET D V > RENAME D scratch; SET D V > RENAMENX D D2 < DEL D2
 COPY K scratch REPLACE; DUMP K; OBJECT ENCODING K; RANDOMKEY; DBSIZE; SCAN 0 COUNT C
 """
-RESTED_BITMAPS = """
+BITMAPS = """
 GET K; STRLEN K; GETRANGE K 10 29; GETBIT K I; BITCOUNT K; BITPOS K 1; BITFIELD_RO K [GET u8 I]
 """
 COLD_STRINGS = "GET K; STRLEN K; GETRANGE K 10 29; EXISTS K; TTL K; EXPIRE K 600; SET K W"
@@ -129,8 +129,8 @@ def shapes() -> Iterator[Shape]:
     yield Shape("large string", STRINGS, "SET K W", len(LARGE_STRING), 1, LARGE_STRING)
     yield Shape("compressed string", STRINGS, "SET K W", len(TEXT), 10_000, TEXT)
     last_bit = f"SETBIT K {BITMAP_BITS - 1} 1"
-    yield Shape("rested bitmap", RESTED_BITMAPS, last_bit, BITMAP_BITS, 1, rest_seconds=REST_SECONDS)
-    # A tenth of the values fit.
+    yield Shape("rested bitmap", BITMAPS, last_bit, BITMAP_BITS, 1, rest_seconds=REST_SECONDS)
+    # Most values do not fit.
     limit = "--maxmemory 24mb"
     yield Shape(
         "cold string", COLD_STRINGS, "SET K W", len(COLD_STRING), 50_000, COLD_STRING, flags=limit
@@ -171,7 +171,8 @@ def expand(text: str, shape: Shape, count: int, rng: random.Random | None) -> Co
     head, *bracket = re.split(r"[\[\]]", text)
     repeated = bracket[0].split() if bracket else []
     words = [word_of(word, 0) for word in head.split()]
-    return words + [word_of(word, nth) for nth in range(count if repeated else 0) for word in repeated]
+    nths = range(count if repeated else 0)
+    return words + [word_of(word, nth) for nth in nths for word in repeated]
 
 
 @functools.cache
