@@ -135,16 +135,13 @@ impl HeapStats {
     }
 }
 
-/// The result of `experimental.utilization.query`.
+/// The result of `experimental.utilization.batch_query` for one allocation.
 #[derive(Default)]
 #[repr(C)]
 struct SlabUse {
-    /// The slab that the next allocation of this size class comes from.
-    current_slab: usize,
     free_regions: usize,
     regions: usize,
     slab_size: usize,
-    _class_totals: [usize; 2],
 }
 
 /// Advises to move the allocations of sparse slabs, on the thread that has created it.
@@ -169,7 +166,7 @@ impl SlabAdvisor {
         // SAFETY: the control is a `bool`.
         unsafe { Control::find(c"thread.tcache.enabled")?.call::<bool, bool>(false) }?;
         Some(SlabAdvisor {
-            slab_use: Control::find(c"experimental.utilization.query")?,
+            slab_use: Control::find(c"experimental.utilization.batch_query")?,
             arena_lookup: Control::find(c"arenas.lookup")?,
             thread_arena: Control::find(c"thread.arena")?,
             arena: None,
@@ -182,9 +179,9 @@ impl SlabAdvisor {
 impl RelocationAdvisor for SlabAdvisor {
     unsafe fn should_move(&mut self, start: NonNull<u8>) -> bool {
         // SAFETY: jemalloc is the global allocator, so it knows the page of `start`.
-        let slab: SlabUse = unsafe { self.slab_use.call(start) }.unwrap_or_default();
-        let is_current = start.addr().get().wrapping_sub(slab.current_slab) < slab.slab_size;
-        if is_current || slab.free_regions <= slab.regions / SPARSE_DIVISOR {
+        let query = || unsafe { self.slab_use.call::<_, SlabUse>(start) }.unwrap_or_default();
+        let slab = query();
+        if slab.free_regions <= slab.regions / SPARSE_DIVISOR {
             return false;
         }
         // The copy stays in its arena, whose threads can then reuse its place.
@@ -194,7 +191,11 @@ impl RelocationAdvisor for SlabAdvisor {
             // SAFETY: the control is an `unsigned`.
             self.arena = unsafe { self.thread_arena.call::<c_uint, c_uint>(index) }.and(arena);
         }
-        self.moved_bytes += (slab.slab_size / slab.regions) as u64;
-        true
+        // jemalloc does not name the slab that it is filling, but an allocation shows it.
+        let size = slab.slab_size / slab.regions;
+        let _probe = black_box(Vec::<u8>::with_capacity(size));
+        let is_current = query().free_regions < slab.free_regions;
+        self.moved_bytes += if is_current { 0 } else { size as u64 };
+        !is_current
     }
 }
