@@ -52,10 +52,13 @@ impl QuorumCoordinator {
         let unmarked = vnodes
             .iter()
             .filter(|&&vnode| self.cluster.routes.replicas(vnode).len() > 1 && is_strict(vnode));
-        let needs_markers = are_too_many_deletes(&self.engine, || {
-            let databases = unmarked.flat_map(|&vnode| self.engine.store.databases(vnode));
-            databases.filter(|&(it, _)| is_flushed(only, it)).map(|(_, keys)| keys.live).sum()
-        });
+        let unmarked = Vec::from_iter(unmarked.copied());
+        let needs_markers = self.may_deletes_fill_disks(&unmarked)
+            || are_too_many_deletes(&self.engine, || {
+                let databases =
+                    unmarked.iter().flat_map(|&vnode| self.engine.store.databases(vnode));
+                databases.filter(|&(it, _)| is_flushed(only, it)).map(|(_, keys)| keys.live).sum()
+            });
         let uses_marker = |vnode| needs_markers || !is_strict(vnode);
         let plans = all.as_slice().iter().map(|&vnode| {
             self.plan_flush(vnode, request.quorum_override, needs_markers && is_strict(vnode))
@@ -120,6 +123,17 @@ impl QuorumCoordinator {
             self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
         }
         RequestOutcome::PENDING
+    }
+
+    /// Whether tombstones for all keys of `vnodes` might not fit on the disks, while all replicas could
+    /// take markers. A tombstone is at most as large as its key, in the log and in the page file.
+    fn may_deletes_fill_disks(&self, vnodes: &[VnodeId]) -> bool {
+        let (store, routes) = (&self.engine.store, &self.cluster.routes);
+        let size = 2 * vnodes.iter().map(|&vnode| store.counts(vnode).stored).sum::<usize>();
+        let has_all =
+            |&it: &VnodeId| usize::from(routes.route(it).eligible) >= routes.replicas(it).len();
+        vnodes.first().is_some_and(|&first| !store.has_space_for(first, size))
+            && vnodes.iter().all(has_all)
     }
 
     /// The quorum plan for deleting all keys of `vnode`, or the text of an error reply.
