@@ -239,14 +239,8 @@ impl GcWatermarks {
     }
 
     /// The timestamp up to which this process issues no writes.
-    pub(super) fn writes_above(&self) -> Hlc {
+    fn writes_above(&self) -> Hlc {
         self.local.promised.max(self.local.inherited)
-    }
-
-    /// The timestamp up to which no other member issues writes.
-    pub(super) fn promised_by_peers(&self) -> Hlc {
-        let peers = self.members.iter().filter(|(node, _)| **node != self.me);
-        peers.map(|(_, state)| state.promised).min().unwrap_or_default()
     }
 
     /// Forgets a member's promise beyond `horizon` if its `message` does not repeat that. Returns

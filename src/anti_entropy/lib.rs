@@ -1,7 +1,6 @@
 //! Anti-entropy (Dynamo §4.7), sans-I/O: Merkle trees, and the exchange that compares two of them
 //! to repair lasting differences.
 
-pub mod actor_census;
 pub mod author_progress;
 pub mod cpu_budget;
 pub mod exchange;

@@ -56,23 +56,6 @@ impl Actor {
         Actor(form | id << shift | Self::DRAWN | random & ((1 << shift) - 1))
     }
 
-    /// The fold actor of a drawn actor's node, or of itself. Its increment on a counter is the sum of
-    /// that node's retired actors. It has the boot number 0, which no node has had.
-    #[inline]
-    pub const fn fold_actor(self) -> Option<Actor> {
-        let is_long = self.0 & Self::LONG_ID != 0;
-        let shift = if is_long { Self::LONG_ID_SHIFT } else { Self::SHORT_ID_SHIFT };
-        let node_bits = self.0 >> shift << shift;
-        let has_one = node_bits != 0 && (self.0 & Self::DRAWN != 0 || self.0 == node_bits);
-        if has_one { Some(Actor(node_bits)) } else { None }
-    }
-
-    /// Whether it is a [fold actor](Self::fold_actor).
-    #[inline]
-    pub fn is_fold(self) -> bool {
-        self.fold_actor() == Some(self)
-    }
-
     /// Whether `node` can have this actor.
     pub fn belongs_to(self, node: NodeId) -> bool {
         self == self.boot().map_or(Actor::drawn(node, self.0), |boot| Actor::new(node, boot))
@@ -137,18 +120,6 @@ mod tests {
         assert_eq!(Actor::drawn(NodeId(3), u32::MAX), Actor(0x1FFF_FFFF));
         assert_eq!(Actor::drawn(NodeId(252), 0), Actor(0x8080_8000));
         assert_eq!(Actor::drawn(NodeId(252), u32::MAX), Actor(0x80FF_FFFF));
-    }
-
-    #[test]
-    fn drawn_actors_of_a_node_share_a_fold_actor_that_no_node_has() {
-        assert_eq!(Actor::drawn(NodeId(3), 77).fold_actor(), Some(Actor(0x1800_0000)));
-        for node in (1..=u16::MAX).map(NodeId) {
-            let [low, high] = [0, u32::MAX].map(|random| Actor::drawn(node, random));
-            let fold = low.fold_actor().unwrap();
-            assert!(fold.is_fold() && fold < low && high.fold_actor() == Some(fold), "{node}");
-            assert_ne!(Actor::drawn(NodeId(node.0 ^ 1), 0).fold_actor(), Some(fold));
-            assert!(!low.is_fold() && Actor::new(node, Boot(1)).fold_actor().is_none(), "{node}");
-        }
     }
 
     #[test]

@@ -1,8 +1,7 @@
 //! A causal context as people read it: `D([n1,3],[n2,1])`, like Dynamo's figure 3.
 //!
 //! Single dots follow as `+[n1,5]`, and an unknown count is `?`. Several actors of one node are
-//! `n1.1`, `n1.2` and so on: by their boot numbers, and then in the order of their writes. Fold actors
-//! are left out.
+//! `n1.1`, `n1.2` and so on: by their boot numbers, and then in the order of their writes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,9 +14,7 @@ use super::context::{CausalContext, CountedDot};
 impl CausalContext {
     /// The text of the context, given the node of each actor.
     pub fn to_text(&self, node_of: &dyn Fn(Actor) -> NodeId) -> String {
-        let mut vector = self.vector().to_vec();
-        vector.retain(|mark| !mark.dot.actor.is_fold());
-        let mut dots = Vec::from_iter(vector.iter().chain(self.cloud()).map(|it| it.dot));
+        let mut dots = Vec::from_iter(self.vector().iter().chain(self.cloud()).map(|it| it.dot));
         dots.shared_sort_by_key(|dot| (dot.actor.boot().is_none(), dot.actor.boot(), *dot));
         let (mut labels, mut numbers) = (BTreeMap::new(), BTreeMap::<NodeId, Vec<u32>>::new());
         for actor in dots.into_iter().map(|dot| dot.actor) {
@@ -38,6 +35,7 @@ impl CausalContext {
                 _ => format!("[{node}.{number},{count}]"),
             }
         };
+        let mut vector = self.vector().to_vec();
         vector.shared_sort_by_key(|mark| labels[&mark.dot.actor]);
         let vector = format!("D({})", Vec::from_iter(vector.iter().map(pair)).join(","));
         self.cloud().iter().fold(vector, |text, mark| text + "+" + &pair(mark))
@@ -64,8 +62,6 @@ mod tests {
         for (n, actor) in (1..).zip([numbered, drawn].concat()) {
             context.merge(&CausalContext::up_to(Dot::new(Hlc(n.into()), actor), n));
         }
-        let fold = drawn[0].fold_actor().unwrap();
-        context.merge(&CausalContext::up_to(Dot::new(Hlc(9), fold), 0));
         assert_eq!(context.to_string(), "D([n1.4,2],[n1.5,3],[n1.6,4],[n2,1])");
     }
 }

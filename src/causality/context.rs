@@ -240,11 +240,6 @@ impl CausalContext {
         });
     }
 
-    /// Drops the components of the vector that `is_obsolete`. The GC watermark must cover them.
-    pub fn drop_components(&mut self, is_obsolete: impl Fn(Dot) -> bool) {
-        self.vector.retain(|mark| !is_obsolete(mark.dot));
-    }
-
     /// The greatest count known of `actor`'s writes; zero for none.
     pub fn n(&self, actor: Actor) -> u32 {
         let cloud_counts =

@@ -2,7 +2,6 @@
 
 mod clock_text;
 pub mod context;
-pub mod retirement;
 pub mod summary;
 pub mod watermark;
 

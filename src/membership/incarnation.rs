@@ -58,9 +58,9 @@ impl Incarnation {
         Actor::drawn(node, self.nonce as u32)
     }
 
-    /// The actors under which it may write, in any release.
-    pub fn actors(&self, node: NodeId) -> [Actor; 3] {
+    fn has_actor(&self, node: NodeId, actor: Actor) -> bool {
         [self.lasting_actor(node), self.interim_actor(node), Actor::new(node, self.boot)]
+            .contains(&actor)
     }
 }
 
@@ -156,7 +156,7 @@ impl IncarnationTable {
     /// Whether an actor's incarnation has ended or is unknown, so that no more writes will come
     /// from it.
     pub fn has_ended(&self, actor: Actor) -> bool {
-        !self.iter().any(|(node, incarnation)| incarnation.actors(node).contains(&actor))
+        !self.iter().any(|(node, incarnation)| incarnation.has_actor(node, actor))
     }
 
     /// All entries, in node order.

@@ -335,7 +335,6 @@ impl Entry {
         }
         self.meta.retain(|meta| !context.contains(meta.dot));
         self.record_own_write(dot, author);
-        self.record_fold_write(dot.hlc);
         match put {
             Some((text, _)) if *is_document => add_document(self, text, expire_at, dot, author),
             Some((value, _)) => self.set_string(value, expire_at, dot),

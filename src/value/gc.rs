@@ -25,7 +25,7 @@ impl Entry {
     /// Drops causal history below the GC watermark `watermark`. Returns whether anything changed.
     ///
     /// If some history lies above the watermark, it may be what removed the rest, so only single
-    /// dots join the version vector, and [folded actors](super::folding) leave it. The same applies to collections, where a few vector
+    /// dots are folded into the version vector. The same applies to collections, where a few vector
     /// entries are negligible next to the elements. For `forked_at`, see
     /// [`CausalContext::compact_cloud_below`].
     pub fn collect_below(&mut self, watermark: &Watermark, forked_at: Hlc) -> bool {
@@ -33,8 +33,7 @@ impl Entry {
             return false;
         }
         if !self.collections.is_empty() || self.context.first_above(watermark).is_some() {
-            return self.context.compact_cloud_below(watermark, forked_at)
-                | self.drop_folded_history(watermark);
+            return self.context.compact_cloud_below(watermark, forked_at);
         }
         let before = self.context.clone();
         if self.has_no_value() {

@@ -16,7 +16,6 @@ pub mod element;
 pub mod encoded_view;
 pub mod entry;
 pub mod expiry;
-mod folding;
 pub mod fragment;
 mod fragment_builder;
 pub mod gc;

@@ -6,16 +6,12 @@
 //!
 //! So an increment from before the withdrawal does not add to a later value that has not been merged
 //! with it. If the two were concurrent after all, the result is that of their serial order.
-//!
-//! Nor can anything tell whether a [fold](super::folding) includes such an increment. The fold
-//! prevails, but the increment counts as removed.
 
 use kvorum_base::time::{Dot, Hlc};
 
 use super::collection::cell::register_of;
 use super::collection::leaf::{Cell, CellUpdate};
 use super::entry::Entry;
-use super::folding::is_any_folded;
 use super::register::{CounterBase, Register, Sibling};
 use super::view::ValueKind;
 
@@ -33,9 +29,7 @@ pub struct CorrectedState {
 pub fn correct(ours: &Entry, theirs: &Entry, withdrawn_at: Hlc) -> Option<CorrectedState> {
     let (local, remote) =
         (outdated_in(ours, theirs, withdrawn_at), outdated_in(theirs, ours, withdrawn_at));
-    let removes_local =
-        !local.is_empty() || is_any_folded(&ours.string, &theirs.string, withdrawn_at);
-    if !removes_local && remote.is_empty() {
+    if local.is_empty() && remote.is_empty() {
         return None;
     }
     let mut entry = theirs.clone();
@@ -52,7 +46,7 @@ pub fn correct(ours: &Entry, theirs: &Entry, withdrawn_at: Hlc) -> Option<Correc
         });
     }
     entry.drop_empty();
-    Some(CorrectedState { entry, removes_local })
+    Some(CorrectedState { entry, removes_local: !local.is_empty() })
 }
 
 /// The zero bases of `old` that `new` has replaced, each with its type and element name.

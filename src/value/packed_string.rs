@@ -7,11 +7,9 @@ use kvorum_base::hash::Digest;
 use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::wire::{Cursor, WireWrite};
 use kvorum_causality::context::CountedDot;
-use kvorum_causality::retirement::RetiredActors;
 
 use super::digest::TermHasher;
 use super::entry::{Entry, HAS_STRING, KeyMeta, decode_meta, encode_meta};
-use super::folding::FOLDED_MIN;
 use super::fragment::Fragment;
 use super::mutation::{Amount, Mutation};
 use super::packed_value::{PackedChange, PackedWrite};
@@ -59,12 +57,6 @@ impl<'a> PackedString<'a> {
     /// As [`Entry::digest`].
     pub(super) fn digest(&self, hasher: TermHasher) -> Digest {
         hasher.meta(self.meta.dot).plus(hasher.sibling(&self.sibling()))
-    }
-
-    /// Whether [a fold is due](Entry::increment_and_fold).
-    #[inline]
-    pub(super) fn can_fold(&self, retired: &RetiredActors) -> bool {
-        self.vector.has_more_actors_than(FOLDED_MIN) && self.sibling().can_fold(retired)
     }
 
     /// Creates a counter over a tombstone.
@@ -135,13 +127,7 @@ impl<'a> PackedString<'a> {
         match part.string.siblings() {
             [] if !part.context.contains(editor.value.dot) => {}
             [same] if same.dot == editor.value.dot => {
-                for added in same.increments.iter().map(Increment::dot) {
-                    // The digest would count an increment that the merge drops.
-                    if added.actor.is_fold() || editor.value.has_folded(added) {
-                        return None;
-                    }
-                    editor.hash_increment(added);
-                }
+                same.increments.iter().for_each(|added| editor.hash_increment(added.dot()));
                 editor.value.merge(same);
             }
             _ => return None,

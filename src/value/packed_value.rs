@@ -19,7 +19,6 @@ use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::wire::{StackBuffer, WireWrite};
 use kvorum_causality::context::CountedDot;
-use kvorum_causality::retirement::RetiredActors;
 
 use super::digest::TermHasher;
 use super::entry::{Entry, KeyMeta};
@@ -148,12 +147,6 @@ impl<'a> PackedValue<'a> {
             PackedForm::String(_) => false,
             PackedForm::Tombstone(_) => true,
         }
-    }
-
-    /// Whether [a fold is due](Entry::increment_and_fold).
-    #[inline]
-    pub fn can_fold(&self, retired: &RetiredActors) -> bool {
-        matches!(&self.0, PackedForm::String(string) if string.can_fold(retired))
     }
 
     /// Applies a replica's own write. With a buffer, appends its record.

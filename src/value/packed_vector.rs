@@ -43,12 +43,7 @@ impl<'a> PackedVector<'a> {
 
     /// Whether more than one actor has written.
     pub(super) fn has_several_actors(self) -> bool {
-        self.has_more_actors_than(1)
-    }
-
-    /// Whether more than `count` actors have written. `count` is below 128.
-    pub(super) fn has_more_actors_than(self, count: usize) -> bool {
-        usize::from(self.bytes[0]) > count
+        self.bytes[0] > 1
     }
 
     #[inline]

@@ -2,7 +2,7 @@
 //! counter increments.
 //!
 //! Increments are bound to the *base* (a value, identified by its dot) that they were added to, and
-//! kept as one sum per actor, until they are [folded](super::folding). Overwriting the base removes its increments. A base created
+//! kept as one sum per actor. Overwriting the base removes its increments. A base created
 //! implicitly, by INCR on an absent key, is a *zero base*.
 //!
 //! ```text
@@ -231,9 +231,6 @@ impl Sibling {
                 Ok(_) => {}
                 Err(at) => self.increments.insert(at, *inc),
             }
-        }
-        if self.increments.len() > 1 {
-            self.drop_folded();
         }
     }
 

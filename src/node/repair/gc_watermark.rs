@@ -24,7 +24,6 @@ use crate::engine::Engine;
 use crate::replication::Replication;
 use crate::request::Executor;
 use crate::request::replica::screening::StateSender;
-use kvorum_anti_entropy::actor_census::ActorCensus;
 use kvorum_anti_entropy::author_progress::AuthorProgress;
 use kvorum_anti_entropy::exchange::ExchangeOutcome;
 use kvorum_anti_entropy::gc_watermark::{GcWatermarks, WatermarkMessage, promise_horizon};
@@ -39,7 +38,6 @@ use kvorum_runtime::error;
 use kvorum_runtime::lock::{Mutex, MutexGuard};
 use kvorum_runtime::task::yield_now;
 use kvorum_runtime::time::{Instant, sleep, sleep_until};
-use kvorum_storage::node_state::state_file::RecordLevel;
 use kvorum_storage::store::merge::MergeOutcome;
 use kvorum_value::entry::Entry;
 use kvorum_value::record::{Record, encode_full_state};
@@ -72,7 +70,6 @@ pub struct GcService {
     pub(super) metrics: Arc<Metrics>,
     pub(super) pending_sync: Arc<PendingSyncDriver>,
     watermarks: Mutex<GcWatermarks>,
-    census: Mutex<ActorCensus>,
     /// The candidate to promise once all earlier batches have finished (see
     /// `common::grace_period`).
     pending_promise: Mutex<Option<(Hlc, GraceToken)>>,
@@ -103,7 +100,6 @@ impl GcService {
                 routes.vnodes(),
                 CANDIDATE_INTERVAL_MS,
             )),
-            census: Mutex::default(),
             pending_promise: Mutex::default(),
             raise_lock: Mutex::default(),
         }
@@ -303,21 +299,9 @@ impl GcService {
         }
         let over = pending_promise.take_if(|(_, before)| grace_periods.has_elapsed(before));
         if let Some((candidate, _)) = over {
-            self.take_census(&watermarks);
             watermarks.promise(candidate, now);
         }
         over.is_some()
-    }
-
-    /// Records the actors that may still write, if the links show them all. Release 0.3.0 would
-    /// count folded increments twice.
-    fn take_census(&self, watermarks: &GcWatermarks) {
-        let state = &self.engine.node_state;
-        if state.allows(RecordLevel::DocumentPatches)
-            && self.cluster.peers().all(|peer| self.replication.is_linked(peer))
-        {
-            self.census.lock().take(state.live_actors(self.cluster.id()), watermarks);
-        }
     }
 
     /// Confirms the latest candidate for as many vnodes as possible. Returns whether there is
@@ -408,11 +392,7 @@ impl GcService {
         }
         let is_due = next != current || store.has_purge_due(vnode);
         if is_due {
-            let retired = self.census.lock().retired_at(common);
-            store.write(vnode, now, |keys| {
-                keys.raise_watermark(next);
-                keys.set_retired_actors(retired);
-            });
+            store.write(vnode, now, |keys| keys.raise_watermark(next));
         }
         is_due
     }

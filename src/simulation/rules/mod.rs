@@ -16,7 +16,6 @@ mod document_patches;
 mod early_replies;
 mod expiry_deletes;
 mod failover;
-mod folded_counters;
 mod foreign_directories;
 mod full_disks;
 mod hints;

@@ -621,13 +621,6 @@ impl NodeState {
         self.latest_incarnations.lock().has_ended(actor)
     }
 
-    /// The actors of this incarnation of node `me`, and of the last one of each node that it knows.
-    pub fn live_actors(&self, me: NodeId) -> Vec<Actor> {
-        let (own, latest) = (self.incarnation(), self.latest_incarnations.lock());
-        let all = latest.iter().chain([(me, &own)]);
-        all.flat_map(|(node, incarnation)| incarnation.actors(node)).collect()
-    }
-
     /// Whether this node has ever seen a peer.
     pub fn has_known_peers(&self) -> bool {
         !self.peer_incarnations.lock().is_empty()

@@ -62,7 +62,7 @@ pub enum RecordLevel {
     Basic,
     /// JSON documents, which 0.3.0 reads.
     Documents,
-    /// Patches of documents, and folded counters, which 0.4.0 reads.
+    /// Patches of documents, which 0.4.0 reads.
     DocumentPatches,
 }
 

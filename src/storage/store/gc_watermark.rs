@@ -39,12 +39,10 @@ use kvorum_base::id::{Actor, VnodeId};
 use kvorum_base::threshold::Threshold;
 use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
-use kvorum_causality::retirement::RetiredActors;
 use kvorum_causality::watermark::Watermark;
 use kvorum_ring::database::{Database, flush_marker_scope};
 use kvorum_value::entry::Entry;
 use kvorum_value::expiry;
-use kvorum_value::mutation::Mutation;
 use kvorum_value::plain_string::PlainString;
 
 use super::Store;
@@ -73,8 +71,6 @@ pub(crate) const CHECKS_PER_LOCK: usize = 512;
 #[derive(Debug, Default)]
 pub(super) struct VnodeGc {
     pub(super) watermark: Watermark,
-    /// What this process has learned with that watermark.
-    retired: Option<RetiredActors>,
     /// The watermark last written to the log; `position` is its position.
     logged: Watermark,
     position: LogPosition,
@@ -138,12 +134,6 @@ fn has_several_expiries(block: &Block) -> bool {
 }
 
 impl VnodeGc {
-    /// The actors that a replica's `change` may fold.
-    #[inline]
-    pub(super) fn retired_for(&self, change: &Mutation<'_>) -> Option<&RetiredActors> {
-        matches!(change, Mutation::Increment(_)).then_some(&self.retired)?.as_ref()
-    }
-
     /// Records that a key has something to purge. `hlc` is the vnode's latest timestamp.
     pub(super) fn record_tombstone(&mut self, hash: u64, hlc: Hlc) {
         let slice = self.tombstones.entry(hlc.ms().0 / SLICE_MS.get()).or_default();
@@ -316,11 +306,6 @@ impl VnodeWrite<'_> {
         }
     }
 
-    /// Lets increments [fold](Entry::increment_and_fold) these actors, until the watermark is lowered.
-    pub fn set_retired_actors(&mut self, retired: Option<RetiredActors>) {
-        self.vnode.gc.retired = retired;
-    }
-
     /// Raises the watermark after this node has been restored from a replica that has that
     /// watermark. It is logged at once, because nothing else here records the deletes below it.
     pub fn restore_watermark(&mut self, watermark: Hlc) {
@@ -422,7 +407,6 @@ impl VnodeWrite<'_> {
         let awaits_author = |entry: &Entry| {
             entry.context().first_above(watermark).map(|dot| (Some(dot.actor), dot.hlc))
         };
-        let mut has_folded_history = false;
         let (is_tombstone, awaited) = match block.encoding() {
             _ if flush_marker_scope(&key).is_some() => (true, awaits_common),
             Encoding::Plain(_) | Encoding::ColdPlain(_) => return false,
@@ -430,7 +414,6 @@ impl VnodeWrite<'_> {
             Encoding::ColdEntry(_) => (true, awaits_common),
             Encoding::Entry(bytes) => {
                 let entry = decoded(bytes);
-                has_folded_history = entry.has_folded_history(watermark);
                 (entry.has_no_value(), awaits_author(&entry))
             }
             Encoding::Large(entry) => (false, awaits_author(entry)),
@@ -439,7 +422,7 @@ impl VnodeWrite<'_> {
             self.drop_below_watermark(hash, &key);
             return true;
         }
-        if awaited.is_none() || has_folded_history || has_several_expiries(block) {
+        if awaited.is_none() || has_several_expiries(block) {
             self.prune_entry(hash, &key);
         }
         let gc = &mut self.vnode.gc;
@@ -518,7 +501,7 @@ impl VnodeWrite<'_> {
 
     /// Lowers the watermark, because writes that it confirmed may be lost.
     fn lower_watermark(&mut self, to: Watermark) {
-        (self.vnode.gc.watermark, self.vnode.gc.retired) = (to, None);
+        self.vnode.gc.watermark = to;
         if !self.vnode.gc.logged.is_none() {
             self.log_watermark();
         }

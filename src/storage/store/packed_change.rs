@@ -22,7 +22,6 @@ use kvorum_value::view::ValueKind;
 use super::VnodeLog;
 use super::accounting::{BlockStats, ElementChange, LastWrites, decoded};
 use super::block::{Block, Encoding};
-use super::gc_watermark::VnodeGc;
 use super::vnode_write::{FRAGMENT_OVERHEAD, VnodeWrite};
 
 thread_local! {
@@ -41,10 +40,7 @@ impl VnodeWrite<'_> {
     ) -> bool {
         let (is_only_replica, now, start) = (self.vnode.is_only_replica, self.now, out.len());
         let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
-        let applied = self.change_packed((hash, key), dot, false, |value, gc, write, buffers| {
-            if gc.retired_for(change).is_some_and(|retired| value.can_fold(retired)) {
-                return None;
-            }
+        let applied = self.change_packed((hash, key), dot, false, |value, write, buffers| {
             let is_logged_whole = is_only_replica && value.is_within(added + FRAGMENT_OVERHEAD);
             let record = (!is_logged_whole).then_some(&mut *out);
             Some((value.apply(write, (change, now), record, buffers)?, &out[start..]))
@@ -63,7 +59,7 @@ impl VnodeWrite<'_> {
         record: &Record<'_>,
         bytes: &[u8],
     ) -> bool {
-        let merged = self.change_packed(key, dot, false, |value, _, write, buffers| {
+        let merged = self.change_packed(key, dot, false, |value, write, buffers| {
             Some((value.merge(write, record, buffers)?, bytes))
         });
         merged.is_some()
@@ -79,7 +75,6 @@ impl VnodeWrite<'_> {
         is_logged: bool,
         change: impl for<'b> FnOnce(
             &PackedValue<'_>,
-            &VnodeGc,
             &PackedWrite<'_>,
             &'b mut PackedBuffers,
         ) -> Option<(PackedChange<'b>, &'r [u8])>,
@@ -107,8 +102,7 @@ impl VnodeWrite<'_> {
                 }
             };
             let old_meta = value.meta();
-            let (changed, record) =
-                change(&value, &self.vnode.gc, &PackedWrite::new(key, dot, hashing), buffers)?;
+            let (changed, record) = change(&value, &PackedWrite::new(key, dot, hashing), buffers)?;
             let PackedChange { entry, dot, digest, meta, has_history } = changed;
             if is_logged && (meta.is_none() || base.is_none()) {
                 return None;
@@ -186,7 +180,7 @@ pub(crate) fn replay_packed(
     dot: Dot,
     record: &Record<'_>,
 ) -> bool {
-    let merged = keys.change_packed(key, dot, true, |value, _, write, buffers| {
+    let merged = keys.change_packed(key, dot, true, |value, write, buffers| {
         Some((value.merge(write, record, buffers)?, &[]))
     });
     merged.is_some()

@@ -34,7 +34,6 @@ use kvorum_base::limits::WHOLE_COLLECTION_SIZE_MAX;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::unlikely;
 use kvorum_causality::context::VersionVector;
-use kvorum_causality::retirement::RetiredActors;
 use kvorum_ring::database::{Database, flush_marker_scope};
 use kvorum_value::apply::{ApplyError, Delta};
 use kvorum_value::compressed::{PackedBytes, pack};
@@ -93,7 +92,6 @@ struct LocalWrite<'w> {
     journal: VnodeLog<'w>,
     role: LocalRole,
     is_only_replica: bool,
-    retired: Option<RetiredActors>,
     key: &'w [u8],
     change: &'w Mutation<'w>,
     dot: Dot,
@@ -120,12 +118,6 @@ impl LocalWrite<'_> {
         let added = if let Mutation::Edit(edits) = change { edits.size() } else { 0 };
         if !self.journal.has_space_for(relogged_size(entry, change)) {
             return Err(ApplyError::NoSpace);
-        }
-        if let (true, Some(retired), &Mutation::Increment(by)) = (is_replica, &self.retired, change)
-            && entry.increment_and_fold((by, dot), retired, now)
-        {
-            encode_full_state(out, key, entry);
-            return Ok(RecordCoverage::FullState);
         }
         if !is_replica || !Editor::accepts(entry, change, now) {
             return self.apply_general(entry, out);
@@ -520,8 +512,7 @@ impl VnodeWrite<'_> {
         );
         let (journal, now, is_only_replica) = (self.journal, self.now, self.vnode.is_only_replica);
         let (start, mut applied) = (out.len(), Ok(()));
-        let retired = self.vnode.gc.retired_for(change).cloned();
-        let write = LocalWrite { journal, role, is_only_replica, retired, key, change, dot, now };
+        let write = LocalWrite { journal, role, is_only_replica, key, change, dot, now };
         self.change_entry(hash, key, |entry, editor| {
             let coverage = write.apply(entry, editor, out).map_err(|error| applied = Err(error));
             Some(LoggableRecord::new(coverage.ok()?, &out[start..]))

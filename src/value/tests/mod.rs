@@ -1,7 +1,6 @@
 //! Tests of `value` that are too long to stand inline.
 
 pub(super) mod entry;
-mod folding;
 pub(super) mod merge_rules;
 pub(super) mod siblings;
 pub(super) mod simulation;

@@ -13,10 +13,7 @@ use crate::mutation::{Amount, ContextWrite, Edit, Expire, Mutation};
 use crate::view::{ValueKind, ViewValue};
 
 /// A write by a client that has seen `context`.
-pub(super) fn context_write(
-    context: &CausalContext,
-    put: Option<(&str, Expire)>,
-) -> Mutation<'static> {
+fn context_write(context: &CausalContext, put: Option<(&str, Expire)>) -> Mutation<'static> {
     let put = put.map(|(value, expire)| (Cow::Owned(value.as_bytes().to_vec()), expire));
     Mutation::WithContext(Box::new(ContextWrite {
         context: context.clone(),
