@@ -187,25 +187,10 @@ pub(super) fn random_key(
     vnodes: &[VnodeId],
     out: &mut Reply,
 ) {
-    let sizes: Vec<usize> = vnodes.iter().map(|&vnode| source.live_in(vnode, database)).collect();
-    let total: usize = sizes.iter().sum();
-    if total == 0 {
+    let Some(first) = draw_vnode(random, vnodes, |vnode| source.live_in(vnode, database)) else {
         return out.null();
-    }
-    let mut draw = random.usize(..total);
-    let first = sizes
-        .iter()
-        .position(|&size| {
-            let here = draw < size;
-            draw = draw.saturating_sub(size);
-            here
-        })
-        .unwrap_or(0);
-    let probe = |keys: &VnodeRead<'_>| {
-        (0..RANDOM_PROBES)
-            .find_map(|_| database.name(&keys.key_at_random(random)?).map(|name| out.bulk(name)))
     };
-    if source.read(vnodes[first], probe).flatten().is_some() {
+    if probe_for_key(source, random, (database, vnodes[first]), out) {
         return;
     }
     for step in 0..vnodes.len() {
@@ -224,6 +209,35 @@ pub(super) fn random_key(
         }
     }
     out.null();
+}
+
+/// Draws the index of a vnode, weighted by `size`; `None` if all are empty.
+pub(super) fn draw_vnode(
+    random: &mut fastrand::Rng,
+    vnodes: &[VnodeId],
+    size: impl Fn(VnodeId) -> usize,
+) -> Option<usize> {
+    let mut total = 0;
+    let ends = Vec::from_iter(vnodes.iter().map(|&vnode| {
+        total += size(vnode);
+        total
+    }));
+    let draw = (total > 0).then(|| random.usize(..total))?;
+    Some(ends.partition_point(|&end| end <= draw))
+}
+
+/// Replies with a random key of one vnode, if a few probes find one. Returns whether they did.
+pub(super) fn probe_for_key(
+    source: &impl KeySource,
+    random: &mut fastrand::Rng,
+    (database, vnode): (Database, VnodeId),
+    out: &mut Reply,
+) -> bool {
+    let probe = |keys: &VnodeRead<'_>| {
+        (0..RANDOM_PROBES)
+            .find_map(|_| database.name(&keys.key_at_random(random)?).map(|name| out.bulk(name)))
+    };
+    source.read(vnode, probe).flatten().is_some()
 }
 
 /// Whether `cursor` is valid for this number of vnodes.

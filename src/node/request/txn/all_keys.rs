@@ -1,8 +1,8 @@
 //! Commands over all keys inside a transaction: DBSIZE, KEYS, RANDOMKEY, SCAN, FLUSHALL, FLUSHDB.
 //!
 //! They work only if one node coordinates all keys. From the first such command on, the transaction
-//! holds all vnode locks. A `linear` group runs them as transactions even if they come alone; DBSIZE
-//! and SCAN then lock only what they read.
+//! holds all vnode locks. A `linear` group runs them as transactions even if they come alone; DBSIZE,
+//! RANDOMKEY and SCAN then lock only what they read.
 
 use kvorum_base::id::VnodeId;
 use kvorum_command::args::scan::ScanArgs;
@@ -42,6 +42,9 @@ impl TxnExecutor<'_, '_> {
             return out.integer(count as i64);
         }
         let vnodes: Vec<VnodeId> = self.executor.own_vnodes().map(VnodeId).collect();
+        if is_alone && kind == FanOutCommand::RandomKey && self.probe_one(database, &vnodes, out) {
+            return;
+        }
         if !(is_alone && kind == FanOutCommand::Scan)
             && let Err(why) = self.lock_all(&vnodes, is_part)
         {
@@ -63,6 +66,20 @@ impl TxnExecutor<'_, '_> {
             FanOutCommand::Flush => self.flush(None, &vnodes, out),
             FanOutCommand::FlushDb => self.flush(Some(database), &vnodes, out),
         }
+    }
+
+    /// Replies with a random key, if one drawn vnode has one. Returns whether it did.
+    fn probe_one(&mut self, database: Database, vnodes: &[VnodeId], out: &mut Reply) -> bool {
+        // Only the holder of the turn may lock the other vnodes afterwards.
+        if !self.owns_ring || self.ring.is_some() {
+            return false;
+        }
+        let (store, txn) = (&self.executor.engine.store, &*self.txn);
+        let size =
+            |it| store.exact_count(it, database).unwrap_or_else(|| txn.live_in(it, database));
+        let Some(nth) = scan::draw_vnode(self.random, vnodes, size) else { return false };
+        (self.txn.read_vnode(vnodes[nth]).is_some() || self.lock_more(&vnodes[nth..=nth]).is_ok())
+            && scan::probe_for_key(self.txn, self.random, (database, vnodes[nth]), out)
     }
 
     /// Locks the vnodes that it needs to find its keys, unless it has them. It passes the empty ones,
