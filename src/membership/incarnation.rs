@@ -22,8 +22,9 @@
 //! Detection needs a peer that remembers, so the choice of [actors](Actor) does not rest on it. The
 //! two halves of the nonce give a start a *lasting* and an *interim* actor. Each new actor costs
 //! space in the keys that it writes, so a cleanly stopped directory that is no copy passes its
-//! lasting actor on. The node uses the interim one until every member has checked the directory, of
-//! which one has run since before this start: unlike a disk, its memory is in no snapshot.
+//! lasting actor on, and a crashed one [a spare](super::actor_pool). The node uses the interim one
+//! until every member has checked the directory, of which one has run since before this start:
+//! unlike a disk, its memory is in no snapshot.
 //!
 //! Invariant: a start is recorded only after its node has seen what the peer remembered of it, and
 //! found nothing there that it had lost.
@@ -35,6 +36,11 @@ use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 /// How many nonces a data directory keeps. What a peer remembers from before those is not verified.
 pub(crate) const NONCES_MAX: usize = 256;
+
+/// The half of a start's nonce that gives its lasting actor.
+pub fn lasting_bits(nonce: u64) -> u32 {
+    (nonce >> u32::BITS) as u32
+}
 
 /// One incarnation of a node, as its peers know it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -50,7 +56,7 @@ pub struct Incarnation {
 impl Incarnation {
     /// The actor that the next start of `node` may inherit.
     pub fn lasting_actor(&self, node: NodeId) -> Actor {
-        Actor::drawn(node, (self.nonce >> u32::BITS) as u32)
+        Actor::drawn(node, lasting_bits(self.nonce))
     }
 
     /// The actor that no other start of `node` has.
@@ -107,9 +113,9 @@ impl StartHistory {
         self.trim();
     }
 
-    /// Records a start that inherits the lasting actor of the last one.
-    pub fn record_continuation(&mut self, random: u32) {
-        self.record_start(self.nonce() >> u32::BITS << u32::BITS | u64::from(random));
+    /// Records a start that inherits the `lasting` actor, given by its [bits](lasting_bits).
+    pub fn record_continuation(&mut self, lasting: u32, random: u32) {
+        self.record_start(u64::from(lasting) << u32::BITS | u64::from(random));
     }
 
     /// A peer has met an incarnation that is not in this history. Begins a new one that no peer can

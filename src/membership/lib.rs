@@ -10,6 +10,7 @@
 //! steps down because its disk hangs. [`history`] tells the directory of another cluster, and
 //! [`divergence`] that of a clone.
 
+pub mod actor_pool;
 mod clock_skew;
 pub mod disk_stall;
 pub mod divergence;

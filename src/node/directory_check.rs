@@ -1,6 +1,7 @@
 //! Checks this node's data directory against what the peers know, and chooses the node's actor. The
-//! rules are in [`kvorum_membership::incarnation`], [`kvorum_membership::lineage`],
-//! [`kvorum_membership::resume_points`] and [`kvorum_membership::history`].
+//! rules are in [`kvorum_membership::incarnation`], [`kvorum_membership::actor_pool`],
+//! [`kvorum_membership::lineage`], [`kvorum_membership::resume_points`] and
+//! [`kvorum_membership::history`].
 //!
 //! Invariant: the incarnation, the lineage and the actor change only under the `link_up_lock`.
 
@@ -9,9 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::id::{Actor, MemberIndex};
 use kvorum_base::time::Hlc;
 use kvorum_base::wire::Cursor;
+use kvorum_membership::actor_pool::ActorPool;
 use kvorum_membership::history::HistoryClaim;
 use kvorum_membership::incarnation::Incarnation;
 use kvorum_membership::lineage::Lineage;
@@ -42,6 +45,9 @@ use super::resume_history::ResumeHistory;
 /// How often to look for what no handshake announces: a removed member, or a finished recovery.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval grows from this, since a crash before the pool is checked finds no spare actor.
+const FIRST_REVIEW_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The check of one node's data directory.
 pub(super) struct DirectoryCheck {
     pub(super) engine: Arc<Engine>,
@@ -51,6 +57,8 @@ pub(super) struct DirectoryCheck {
     pub(super) repair: Arc<RepairService>,
     /// Whether no other start can have used this one's lasting actor, once all members are linked.
     pub(super) is_actor_unique: AtomicBool,
+    /// Whether the actors of earlier starts have become spares, or were given up.
+    pub(super) is_pool_checked: AtomicBool,
     pub(super) history: ResumeHistory,
     pub(super) lost_members: Mutex<LostMembers>,
 }
@@ -72,8 +80,7 @@ impl DirectoryCheck {
             document_gate::on_empty_start(state)?;
         }
         // A single node has no replica that would merge two of its directories.
-        let is_unique = self.has_lasting_actor() || self.cluster.peers().next().is_none();
-        self.is_actor_unique.store(is_unique, Ordering::Release);
+        self.is_actor_unique.store(self.cluster.peers().next().is_none(), Ordering::Release);
         self.review();
         Ok(())
     }
@@ -110,6 +117,10 @@ impl DirectoryCheck {
         // A process that has known an earlier one of this node has met every start since.
         if self.replication.knows_earlier_run(handshake) {
             self.is_actor_unique.store(true, Ordering::Release);
+        }
+        // A process that has known none may have lost writes together with this node.
+        if handshake.known_run == 0 && !self.is_pool_checked.load(Ordering::Acquire) {
+            self.forget_earlier_actors()?;
         }
         let Some(theirs) = &handshake.lineage else { return Ok(()) };
         self.lost_members.lock().on_peer_epoch(handshake.epoch.0);
@@ -233,7 +244,6 @@ impl DirectoryCheck {
             "data directory is older than a peer's record of this node (wiped or restored?); \
              recovering from replicas"
         );
-        self.is_actor_unique.store(true, Ordering::Release);
         self.engine.store.set_actor(state.incarnation().lasting_actor(self.cluster.id()));
         if let Some(links) = self.replication.running() {
             links.set_boot(state.boot());
@@ -269,7 +279,7 @@ impl DirectoryCheck {
             let own = DirectoryEnd {
                 node: self.cluster.id(),
                 last_write: self.engine.store.ceiling(),
-                has_spare_copies: self.has_spare_copy() && !state.has_sole_copies(),
+                has_spare_copies: self.has_spare_copies(),
             };
             if self.history.has_diverged_from(&theirs, own) && self.has_data() {
                 self.update_lineage(Lineage::reset)?;
@@ -312,7 +322,7 @@ impl DirectoryCheck {
             debug!(%why, "cannot persist the members' capabilities; JSON writes wait for that");
         }
         // Checked first: it must be seen that a removal is what has linked all members.
-        let are_all_linked = self.cluster.peers().all(|peer| self.replication.is_linked(peer));
+        let are_all_linked = self.are_all_linked();
         if let Err(why) = self.review_removals() {
             return debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");
         }
@@ -324,12 +334,43 @@ impl DirectoryCheck {
         if state.is_complete() {
             self.engine.store.set_actor(self.checked_actor());
         }
+        if self.can_check_pool()
+            && let Err(why) = self.check_pool()
+        {
+            debug!(%why, "cannot persist the spare actors; a crash would take a new actor");
+        }
         let is_restored = self.cluster.unsettled.read(|pending| pending.recovery().is_complete());
         if state.lineage().can_end_replacement(is_restored)
             && let Err(why) = self.end_replacement()
         {
             debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");
         }
+    }
+
+    fn are_all_linked(&self) -> bool {
+        self.cluster.peers().all(|peer| self.replication.is_linked(peer))
+    }
+
+    /// Whether the log has all that the replicas have of earlier starts, and the pool does not say so.
+    fn can_check_pool(&self) -> bool {
+        !self.is_pool_checked.load(Ordering::Acquire)
+            && self.are_all_linked()
+            && self.engine.node_state.is_complete()
+            && !self.cluster.unsettled.read(PendingSync::is_unchecked)
+    }
+
+    fn check_pool(&self) -> io::Result<()> {
+        match self.has_spare_copies() {
+            true => self.engine.node_state.update_actors(ActorPool::on_compared)?,
+            false => self.forget_earlier_actors()?,
+        }
+        self.is_pool_checked.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    fn forget_earlier_actors(&self) -> io::Result<()> {
+        let state = &self.engine.node_state;
+        state.update_actors(|pool| pool.forget_earlier(state.has_inherited_actor()))
     }
 
     /// Whether only a handshake can give a review something to do.
@@ -340,6 +381,7 @@ impl DirectoryCheck {
                 .is_none()
             && self.engine.node_state.lineage().is_intact()
             && self.engine.actor() == self.checked_actor()
+            && !self.can_check_pool()
     }
 
     /// The actor of a directory that all members have checked.
@@ -352,8 +394,10 @@ impl DirectoryCheck {
     }
 
     pub(super) async fn review_loop(self: Arc<Self>) {
+        let mut interval = FIRST_REVIEW_INTERVAL;
         loop {
-            sleep(REVIEW_INTERVAL).await;
+            sleep(interval).await;
+            interval = REVIEW_INTERVAL.min(interval * 5 / 4);
             if !self.poll_removed_disk() && self.is_settled() {
                 continue;
             }
@@ -372,6 +416,11 @@ impl DirectoryCheck {
         let mut quorums =
             ownership.quorums.keyspace_rings.values().chain([&ownership.quorums.main]);
         !ownership.peers.is_empty() && quorums.all(|quorums| quorums.w > 1)
+    }
+
+    /// Whether each write that this directory has acknowledged was on another disk too.
+    fn has_spare_copies(&self) -> bool {
+        self.has_spare_copy() && !self.engine.node_state.has_sole_copies()
     }
 
     fn end_replacement(&self) -> io::Result<()> {

@@ -193,6 +193,7 @@ impl Node {
                 linear: linear.clone(),
                 repair: repair.clone(),
                 is_actor_unique: AtomicBool::new(false),
+                is_pool_checked: AtomicBool::new(false),
                 history: resume_history::ResumeHistory::default(),
                 lost_members: Default::default(),
             }),
@@ -235,7 +236,7 @@ impl Node {
         let declared_dead = self.engine.node_state.absent_peers().declared_dead;
         let past = StartupState {
             is_restart: losses.was_down,
-            is_unchecked: losses.was_down && !self.engine.node_state.has_inherited_actor(),
+            is_unchecked: losses.was_down && !self.engine.node_state.continues_checked_start(),
             has_met_no_peer: self.repair.has_never_met_peer(),
             is_partly_repaired: self.engine.node_state.partial_repair().is_local,
             has_remote_parts: self.engine.node_state.partial_repair().is_remote,

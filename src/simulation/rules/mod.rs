@@ -32,6 +32,7 @@ mod parallel_merges;
 mod planned_failover;
 mod quorums;
 mod regions;
+mod reused_actors;
 mod surviving_copies;
 mod tombstones;
 mod undone_txns;

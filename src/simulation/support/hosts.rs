@@ -181,6 +181,11 @@ impl Cluster {
         self.hosts.testbed.remount(node);
     }
 
+    /// Mounts the volume of a stopped node again, which loses nothing.
+    pub(crate) fn mount_again(&self, node: usize) {
+        self.hosts.testbed.remount(node);
+    }
+
     fn cut_power_keeping(&mut self, node: usize, changes: usize) {
         self.kill(node);
         self.disk(node).power_cut_prefix(changes);

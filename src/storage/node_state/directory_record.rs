@@ -12,6 +12,9 @@
 //! copied 10b29fd3              that of the last start that found it to be a copy
 //! born 1835021-1799…           its [stamp](super::birth_stamp), which differs in a copy
 //! mount 2                      how many starts have found that its page cache may have been lost
+//! actor 9fd310b2               its [pool of actors](kvorum_membership::actor_pool): the current one,
+//! ended 10b29fd3 …             those that have ended,
+//! spares 5c1e07aa …            and the spares
 //! ```
 //!
 //! An earlier release drops these lines when it starts. So a directory that it has run last is
@@ -22,6 +25,7 @@ use std::io;
 use std::path::Path;
 
 use kvorum_base::id::NodeId;
+use kvorum_membership::actor_pool::ActorPool;
 use kvorum_membership::history::{History, HistoryStage};
 use kvorum_runtime::host;
 
@@ -51,6 +55,8 @@ pub struct DirectoryRecord {
     pub(crate) birth_stamp: Option<String>,
     /// How often it may have been mounted again; `None` if the last start has not marked the cache.
     pub(crate) mount: Option<u64>,
+    /// The actors that it may use again.
+    pub(crate) actors: ActorPool,
 }
 
 /// A line that lists `values`, unless there are none.
@@ -75,7 +81,13 @@ impl DirectoryRecord {
         text += &line("active", self.last_active.map(|nonce| format!("{nonce:x}")));
         text += &line("copied", self.last_copied.map(|nonce| format!("{nonce:x}")));
         text += &line("born", &self.birth_stamp);
-        text + &line("mount", self.mount)
+        text += &line("mount", self.mount);
+        let ActorPool { current, ended, spares } = &self.actors;
+        for (name, actors) in [("actor", current.as_slice()), ("ended", ended), ("spares", spares)]
+        {
+            text += &line(name, actors.iter().map(|actor| format!("{actor:x}")));
+        }
+        text
     }
 
     /// Parses the lines that `field` looks up by name; `None` if one is invalid.
@@ -93,7 +105,10 @@ impl DirectoryRecord {
             }
         };
         let nonce = |name| field(name).map(|it| u32::from_str_radix(it, 16)).transpose().ok();
+        let actors = |name| words(name).map(|it| u32::from_str_radix(it, 16).ok()).collect();
+        let [ended, spares]: [Option<Vec<u32>>; 2] = ["ended", "spares"].map(actors);
         Some(DirectoryRecord {
+            actors: ActorPool { current: nonce("actor")?, ended: ended?, spares: spares? },
             last_active: nonce("active")?,
             last_copied: nonce("copied")?,
             owner: field("node").map(str::parse).transpose().ok()?.map(NodeId),
@@ -159,6 +174,20 @@ impl NodeState {
         self.update(|state| state.directory.last_active = Some(nonce))
     }
 
+    /// Changes the pool of actors. The file is written only if that makes a difference.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub fn update_actors(&self, change: impl Fn(&mut ActorPool)) -> io::Result<()> {
+        let before = self.with_state(|state| state.directory.actors.clone());
+        let mut after = before.clone();
+        change(&mut after);
+        match after == before {
+            true => Ok(()),
+            false => self.update(|state| change(&mut state.directory.actors)),
+        }
+    }
+
     /// Records that every lane of the log has its bounds.
     ///
     /// # Errors
@@ -190,9 +219,10 @@ mod tests {
             last_copied: Some(0x2b),
             birth_stamp: Some("12-34".to_owned()),
             mount: Some(2),
+            actors: ActorPool { current: Some(0x3c), ended: vec![0x4d], spares: vec![5, 6] },
         };
         let text = "node 3\nid c1\nhistory 2 a b0\nunmet 4\nbounds yes\nepoch 7\nfiles group met\n\
-                    active 1a\ncopied 2b\nborn 12-34\nmount 2\n";
+                    active 1a\ncopied 2b\nborn 12-34\nmount 2\nactor 3c\nended 4d\nspares 5 6\n";
         assert_eq!(record.lines(), text);
         let field =
             |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

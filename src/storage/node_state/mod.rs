@@ -1,8 +1,8 @@
 //! Persistent node state in the data directory, above all the node's
 //! [incarnation](kvorum_membership::incarnation).
 //!
-//! Invariant: a start inherits an actor only from a clean shutdown of the same files, and is synced
-//! to disk before it writes. So only snapshots of one file system can inherit the same actor.
+//! Invariant: a start inherits an actor only from the same files, which have all its writes, and is
+//! synced to disk before it writes. So only snapshots of one file system can inherit the same actor.
 //!
 //! Files in the data directory:
 //! - `life` ([`state_file`]): this node's state, replaced atomically.
@@ -44,7 +44,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{Actor, Boot, NodeId, VnodeId};
 use kvorum_base::time::Hlc;
-use kvorum_membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
+use kvorum_membership::actor_pool::ActorPool;
+use kvorum_membership::incarnation::{Incarnation, IncarnationTable, StartHistory, lasting_bits};
 use kvorum_membership::lineage::Lineage;
 use kvorum_meta::persistent_state::PersistentState;
 use kvorum_ring::topology::{Epoch, Topology};
@@ -98,8 +99,9 @@ pub struct NodeState {
     peer_incarnations: Mutex<IncarnationTable>,
     /// The same with later starts that only peers have reported.
     latest_incarnations: Mutex<IncarnationTable>,
-    /// Whether this start has the lasting actor of the previous one.
-    has_inherited_actor: bool,
+    /// Whether an earlier start has had this one's lasting actor.
+    has_inherited_actor: AtomicBool,
+    continues_checked_start: bool,
     /// As in `state_file`. Every write at W=1 reads it.
     has_sole_copies: AtomicBool,
     /// As in `state_file`. Every write reads it.
@@ -182,12 +184,17 @@ impl NodeState {
             ),
             None => recorded_stamp.map(|stamp| *stamp != lock.previous_stamp),
         };
-        let has_inherited_actor =
+        let continues_checked_start =
             is_copy == Some(false) && before.as_ref().is_some_and(|old| old.passes_actor_on);
-        match has_inherited_actor {
-            true => starts.record_continuation(start_nonce()? as u32),
-            false => starts.record_start(start_nonce()?),
+        if is_copy != Some(false) || last_shutdown.machine_restarted {
+            directory.actors = ActorPool::default();
         }
+        let nonce = start_nonce()?;
+        let inherited = match continues_checked_start {
+            true => Some(lasting_bits(starts.nonce())),
+            false => directory.actors.rotate(lasting_bits(nonce)),
+        };
+        starts.record_continuation(inherited.unwrap_or(lasting_bits(nonce)), nonce as u32);
         if is_copy == Some(true) {
             directory.last_copied = Some(starts.nonce() as u32);
             info!(
@@ -252,7 +259,8 @@ impl NodeState {
             state_writes: Mutex::new(()),
             latest_incarnations: Mutex::new(met.clone()),
             peer_incarnations: Mutex::new(met),
-            has_inherited_actor,
+            has_inherited_actor: inherited.is_some().into(),
+            continues_checked_start,
             raft_writes: Mutex::new(()),
             layout,
             seed,
@@ -265,8 +273,13 @@ impl NodeState {
     }
 
     /// Whether this start continues one that all members had checked, and that shut down cleanly.
+    pub fn continues_checked_start(&self) -> bool {
+        self.continues_checked_start
+    }
+
+    /// Whether an earlier start has had this incarnation's lasting actor.
     pub fn has_inherited_actor(&self) -> bool {
-        self.has_inherited_actor
+        self.has_inherited_actor.load(Ordering::Acquire)
     }
 
     /// The boot number of this incarnation.
@@ -287,7 +300,7 @@ impl NodeState {
 
     /// An actor of `node` that has not written before this start.
     pub fn unused_actor(&self, node: NodeId) -> Actor {
-        match self.has_inherited_actor {
+        match self.has_inherited_actor() {
             true => self.incarnation().interim_actor(node),
             false => self.incarnation().lasting_actor(node),
         }
@@ -607,7 +620,9 @@ impl NodeState {
                 (boot, false, AbsentPeers::default());
             state.starts.restart_after(remembered, nonce);
             state.lineage.on_replaced();
+            state.directory.actors = ActorPool::with_current(lasting_bits(nonce));
         })?;
+        self.has_inherited_actor.store(false, Ordering::Release);
         Ok(true)
     }
 

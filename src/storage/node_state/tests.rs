@@ -68,6 +68,28 @@ fn only_a_cleanly_stopped_original_passes_its_actor_on() {
 }
 
 #[test]
+fn spare_actor_is_inherited_only_in_its_page_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let crash = || {
+        let state = open_state(dir.path()).unwrap();
+        state.record_recovery(true, &BTreeSet::new()).unwrap();
+        state.update_actors(ActorPool::on_compared).unwrap();
+        assert!(!state.continues_checked_start());
+        let lasting = state.incarnation().lasting_actor(NodeId(1));
+        assert_eq!(state.has_inherited_actor(), state.unused_actor(NodeId(1)) != lasting);
+        (lasting, state.has_inherited_actor())
+    };
+    let [(first, _), (second, _)] = [crash(), crash()];
+    assert_ne!(first, second);
+    assert_eq!([crash(), crash()], [(first, true), (second, true)]);
+    let rebooted = read(dir.path()).unwrap().unwrap();
+    write(dir.path(), &NodeStateFile { machine_boot_id: "another".into(), ..rebooted }).unwrap();
+    for (actor, _) in [crash(), crash(), crash()] {
+        assert!(![first, second].contains(&actor));
+    }
+}
+
+#[test]
 fn machine_reboot_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_state(dir.path()).unwrap());
