@@ -26,7 +26,7 @@ use super::register::{CounterBase, PackedBuf, Register, Sibling, decode_dot, enc
 use super::view::ValueKind;
 
 /// A shorter string is written whole.
-pub const PATCHED_SIZE_MIN: Threshold = Threshold { product: 4 << 10, tests: 512 };
+pub const PATCHED_SIZE_MIN: Threshold = Threshold { product: 1 << 10, tests: 512 };
 
 /// Bytes that [`StringEdit::between`] compares at once.
 const COMPARED_SIZE: usize = 64;
