@@ -11,6 +11,7 @@
 //! counts.
 
 mod member_probe;
+mod name_lookup;
 
 use std::borrow::Cow;
 use std::cell::OnceCell;

@@ -14,7 +14,7 @@ use kvorum_base::time::{Dot, Hlc, UnixMs};
 use kvorum_base::wire::{StackBuffer, WireWrite};
 
 use super::collection::Collection;
-use super::collection::cell::{digest_of, score_of, to_element};
+use super::collection::cell::{digest_of, member_at, score_of, to_element};
 use super::collection::leaf::{
     ACTORS_MAX, Leaf, LeafContext, LeafItem, LeafView, skip_varint, varint,
 };
@@ -254,31 +254,31 @@ impl<'a> PackedElements<'a> {
     pub(super) fn members(self) -> impl Iterator<Item = (f64, Range<usize>)> {
         let mut at = 0;
         (0..self.count).map(move |_| {
-            let (name, score, end) = self.leaf().member(at);
+            let (name, score, end) = self.leaf().member(self.kind, at);
             let score = score.unwrap_or_else(|| score_of(&self.item(at).cell));
             at = end;
             (score, name)
         })
     }
 
-    /// The same in order.
+    /// The members of a set or sorted set, in storage order.
+    pub(super) fn member_elements(self) -> impl Iterator<Item = Element<'a>> {
+        let mut at = 0;
+        (0..self.count).map(move |_| member_at(self.leaf(), self.context(), &mut at))
+    }
+
+    /// The [scores and names](Self::members) in order.
     pub(super) fn sorted_members(self) -> Vec<(f64, Range<usize>)> {
         let mut members: Vec<_> = self.members().collect();
         members.sort_unstable_by(|a, b| self.compare(a, b));
         members
     }
 
-    /// The score and name of the first and the last member in a range of ranks.
-    pub(super) fn range_ends(self, ranks: &Range<usize>) -> [(f64, &'a [u8]); 2] {
+    /// The score and name of the member with this rank.
+    pub(super) fn member_of_rank(self, rank: usize) -> (f64, &'a [u8]) {
         let mut members: Vec<_> = self.members().collect();
-        let mut select = |len: usize, rank| {
-            let (_, (score, name), _) =
-                members[..len].select_nth_unstable_by(rank, |a, b| self.compare(a, b));
-            (*score, &self.bytes[name.clone()])
-        };
-        // Selecting the last one moves the lower ranks before it.
-        let last = select(self.len(), ranks.end - 1);
-        [select(ranks.end, ranks.start), last]
+        let (_, (score, name), _) = members.select_nth_unstable_by(rank, |a, b| self.compare(a, b));
+        (*score, &self.bytes[name.clone()])
     }
 
     #[inline]

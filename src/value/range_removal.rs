@@ -24,7 +24,7 @@ use kvorum_causality::context::{CausalContext, decode_n};
 use super::collection::Collection;
 use super::collection::cell::for_each_cell_dot;
 use super::collection::leaf::Cell;
-use super::collection::range_removal::{SortKey, range_ends};
+use super::collection::range_removal::SortKey;
 use super::element::{OwnedName, kind_of, tag};
 use super::entry::Entry;
 use super::mutation::{Edit, EditBatch};
@@ -170,7 +170,8 @@ impl Entry {
             return false;
         }
         assert!(dot.hlc > self.context.hlc_max(), "a new dot is above every dot seen on the key");
-        let places = ranges.iter().map(|range| range_ends(collection, range));
+        let places =
+            ranges.iter().map(|it| [it.start, it.end - 1].map(|at| collection.sort_key_at(at)));
         let (places, mut checksum) = (places.collect(), Digest::NONE);
         for range in ranges.into_iter().rev() {
             self.collections[0].remove_ranked(range, |_, cell: &Cell<'_>| {

@@ -62,7 +62,8 @@ pub(crate) fn count_absent(elements: &CollectionView<'_>, args: &[&[u8]], stride
     if args.len() == stride {
         return usize::from(!elements.contains(args[0]));
     }
-    distinct(args.iter().step_by(stride).copied().filter(|name| !elements.contains(name))).count()
+    let lookups = elements.look_up(args.iter().step_by(stride).copied());
+    distinct(lookups.filter(|it| !it.exists()).map(|it| it.name)).count()
 }
 
 /// To remove so many names, and a large share of the elements, a table costs less than searches.
@@ -77,7 +78,8 @@ fn removals_of<'a>(fields: &CollectionView<'_>, names: &[&'a [u8]]) -> Vec<Edit<
     let names = names.iter().copied();
     let lens = TABLE_LEN_MIN..=(2 * names.len()).min(TABLE_LEN_MAX);
     if names.len() < TABLE_LEN_MIN || !lens.contains(&fields.len()) {
-        return distinct(names).filter(|name| fields.contains(name)).map(Edit::remove).collect();
+        let present = fields.look_up(names).filter(|it| it.exists()).map(|it| it.name);
+        return distinct(present).map(Edit::remove).collect();
     }
     let mut left: HashSet<_> = fields.members().map(|member| member.name).collect();
     names.filter(|&name| left.remove(name)).map(Edit::remove).collect()

@@ -127,8 +127,9 @@ fn change_each<'a>(
     let mut touched: HashMap<&[u8], (FieldState<'_>, bool)> = HashMap::with_capacity(names.len());
     let mut edits = Vec::with_capacity(names.len());
     call.reply.array(names.len());
-    for &name in names {
-        let (state, is_set) = touched.entry(name).or_insert_with(|| (fields.get(name), false));
+    for lookup in fields.look_up(names.iter().copied()) {
+        let name = lookup.name;
+        let (state, is_set) = touched.entry(name).or_insert_with(|| (lookup.element(), false));
         let code = if state.is_none() { NO_FIELD } else { update(state) };
         call.reply.integer(code);
         match state {
@@ -226,8 +227,8 @@ fn reply_expiry(call: &mut CommandContext<'_, '_>, unit: TimeUnit) {
             TimeUnit::MillisecondsAt => (0, 1),
         };
         call.reply.array(names.len());
-        for name in names {
-            call.reply.integer(match fields.get(name).map(|field| field.expire_at) {
+        for lookup in fields.look_up(names.iter().copied()) {
+            call.reply.integer(match lookup.element().map(|field| field.expire_at) {
                 None => NO_FIELD,
                 Some(None) => NO_TTL,
                 Some(Some(at)) => at.0.saturating_sub(base).div_ceil(divisor) as i64,

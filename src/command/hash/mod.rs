@@ -110,8 +110,8 @@ pub(crate) fn hmget(call: &mut CommandContext<'_, '_>) {
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
         call.reply.array(call.args.len() - 2);
-        for name in &call.args[2..] {
-            reply_value(call, fields.get(name));
+        for lookup in fields.look_up(call.args[2..].iter().copied()) {
+            reply_value(call, lookup.element());
         }
         Ok(())
     });

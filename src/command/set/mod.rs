@@ -76,8 +76,8 @@ pub(crate) fn smismember(call: &mut CommandContext<'_, '_>) {
         let view = call.views.view(call.args[1]);
         let members = elements(view.as_ref(), ValueKind::Set)?;
         call.reply.array(call.args.len() - 2);
-        for member in &call.args[2..] {
-            call.reply.integer(i64::from(members.contains(member)));
+        for lookup in members.look_up(call.args[2..].iter().copied()) {
+            call.reply.integer(i64::from(lookup.exists()));
         }
         Ok(())
     });

@@ -221,9 +221,10 @@ pub(super) fn update_scores<'a>(
     let mut pending = (scores.len() > 1).then(|| PendingScores::new(scores.len()));
     let mut edits = None;
     let (mut added, mut updated, mut result) = (0, 0, None);
-    for &(requested, name) in scores {
+    let lookups = fields.look_up(scores.iter().map(|&(_, name)| name));
+    for (&(requested, name), lookup) in scores.iter().zip(lookups) {
         let earlier = pending.as_ref().and_then(|pending| pending.get(name));
-        let old = earlier.or_else(|| fields.score(name));
+        let old = earlier.or_else(|| Some(lookup.element()?.score));
         let Some(new) = options.new_score(old, requested)? else { continue };
         let pair = ScoreUpdate { name, old, new };
         // Another replica may concurrently remove an existing member, and the add must win.
@@ -289,7 +290,9 @@ pub(crate) fn zmscore(call: &mut CommandContext<'_, '_>) {
         let fields = elements(view.as_ref(), ValueKind::Zset)?;
         let members = &call.args[2..];
         call.reply.array(members.len());
-        members.iter().for_each(|member| reply_score(call.reply, fields.score(member)));
+        for lookup in fields.look_up(members.iter().copied()) {
+            reply_score(call.reply, lookup.element().map(|member| member.score));
+        }
         Ok(())
     });
 }

@@ -11,7 +11,7 @@ use kvorum_base::hash::Digest;
 use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::wire::Cursor;
 
-use super::leaf::{Cell, CellUpdate, ElementName, LeafItem};
+use super::leaf::{Cell, CellUpdate, ElementName, LeafContext, LeafItem, LeafView};
 
 /// Decodes a cell into a register.
 pub(crate) fn register_of(cell: &Cell<'_>) -> Register {
@@ -117,6 +117,23 @@ pub(crate) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a
         _ => (text_of(&item.cell), 0.0),
     };
     Element { name, value, score, expire_at: expiry_of(&item.cell) }
+}
+
+/// The same for the member of a set or sorted set at an offset, without decoding its dot. Moves the
+/// offset to the next member.
+#[inline]
+pub(crate) fn member_at<'a>(
+    leaf: LeafView<'a>,
+    context: LeafContext<'_>,
+    at: &mut usize,
+) -> Element<'a> {
+    let (name, score, end) = leaf.member(context.kind, *at);
+    let score = match context.kind {
+        ValueKind::Zset => score.unwrap_or_else(|| score_of(&leaf.item(context, *at).cell)),
+        _ => 0.0,
+    };
+    *at = end;
+    Element::scored(&leaf.bytes[name], score)
 }
 
 /// The visible string of a cell.

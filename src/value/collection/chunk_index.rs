@@ -4,7 +4,9 @@
 use hashbrown::HashTable;
 
 use super::Collection;
-use super::leaf::{Leaf, LeafItem};
+use super::cell::member_at;
+use super::leaf::Leaf;
+use crate::element::Element;
 
 /// The names of the last chunk that a lookup has reached. It only moves forward, so it is built at
 /// most once for each chunk, in whatever order the names come.
@@ -27,11 +29,11 @@ impl<'a> ChunkIndex<'a> {
         ChunkIndex { collection, lower: 0, upper: Some(0), table: HashTable::new() }
     }
 
-    /// The named element.
+    /// The named member of a set or sorted set.
     #[inline]
-    pub(crate) fn item(&mut self, name: &[u8]) -> Option<LeafItem<'a>> {
-        let (leaf, at) = self.find(name)?;
-        Some(leaf.item(self.collection.leaf_context(), at))
+    pub(crate) fn member(&mut self, name: &[u8]) -> Option<Element<'a>> {
+        let (leaf, mut at) = self.find(name)?;
+        Some(member_at(leaf.view(), self.collection.leaf_context(), &mut at))
     }
 
     /// Its leaf and offset.

@@ -14,14 +14,24 @@ use super::score_index::ScoreIndex;
 /// If more than one element in this many has expired, their indexes are found by a full scan.
 const FULL_SCAN_RATIO: usize = 16;
 
-/// The score of an expiry time. It is exact for the next 280,000 years.
-pub(super) fn score_of_time(at: UnixMs) -> f64 {
-    at.0 as f64
+/// So many bits of a hash are the fraction of its score. A field's expiry time has 46 of the 53.
+const FRACTION_BITS: u32 = 7;
+
+/// The index entry of an element whose name has this hash. Many elements expire at the same time,
+/// and equal scores would leave the search to their names.
+pub(super) fn index_entry(at: UnixMs, hash: u64) -> (f64, [u8; 8]) {
+    let fraction = (hash >> (u64::BITS - FRACTION_BITS)) as f64 / f64::from(1 << FRACTION_BITS);
+    (at.0 as f64 + fraction, hash.to_be_bytes())
+}
+
+/// The expiry time in a score.
+const fn time_of(score: f64) -> UnixMs {
+    UnixMs(score as u64)
 }
 
 /// The hashes of the names that have expired by `now`, the earliest first.
 fn expired_hashes(index: &ScoreIndex, now: UnixMs) -> impl Iterator<Item = u64> {
-    let expired = index.iter_from(0).take_while(move |(at, _)| *at <= score_of_time(now));
+    let expired = index.iter_from(0).take_while(move |(at, _)| time_of(*at) <= now);
     expired.filter_map(|(_, hash)| Some(u64::from_be_bytes(*hash.first_chunk()?)))
 }
 
@@ -54,7 +64,7 @@ impl Collection {
     pub(crate) fn expired_len(&self, now: UnixMs) -> usize {
         match &self.expiry_index {
             _ if !self.has_expired(now) => 0,
-            Some(expiries) => expiries.count_below(|at, _| at <= score_of_time(now)),
+            Some(expiries) => expiries.count_below(|at, _| time_of(at) <= now),
             None => self.items().filter(|item| !is_cell_visible(&item.cell, now)).count(),
         }
     }
@@ -129,7 +139,8 @@ impl Collection {
             self.expiry_index = Some(Box::new(ScoreIndex::from_sorted(std::iter::empty())));
         }
         if let Some(expiries) = &mut self.expiry_index {
-            expiries.insert(score_of_time(at), &self.seed.hash_key(name).to_be_bytes());
+            let (score, hash) = index_entry(at, self.seed.hash_key(name));
+            expiries.insert(score, &hash);
         }
     }
 
@@ -137,7 +148,8 @@ impl Collection {
     pub(super) fn remove_expiry(&mut self, name: &[u8], at: UnixMs) {
         self.expiring -= 1;
         if let Some(expiries) = &mut self.expiry_index {
-            expiries.remove(score_of_time(at), &self.seed.hash_key(name).to_be_bytes());
+            let (score, hash) = index_entry(at, self.seed.hash_key(name));
+            expiries.remove(score, &hash);
         }
     }
 
@@ -145,7 +157,7 @@ impl Collection {
     pub(super) fn refresh_next_expiry(&mut self) {
         let next = match &self.expiry_index {
             _ if self.expiring == 0 => None,
-            Some(expiries) => expiries.iter_from(0).next().map(|(at, _)| UnixMs(at as u64)),
+            Some(expiries) => expiries.iter_from(0).next().map(|(at, _)| time_of(at)),
             None => self.items().filter_map(|item| expiry_of(&item.cell)).min(),
         };
         self.next_expiry = next.unwrap_or(UnixMs(u64::MAX));
@@ -160,10 +172,10 @@ impl Collection {
     pub(super) fn rebuild_expiry_index(&mut self) {
         self.expiry_index = self.needs_expiry_index().then(|| {
             let mut expiries = Vec::from_iter(self.items().filter_map(|item| {
-                Some((expiry_of(&item.cell)?, self.seed.hash_key(item.name.bytes()).to_be_bytes()))
+                Some(index_entry(expiry_of(&item.cell)?, self.seed.hash_key(item.name.bytes())))
             }));
-            expiries.sort_unstable();
-            let members = expiries.iter().map(|(at, hash)| (score_of_time(*at), &hash[..]));
+            expiries.sort_unstable_by_key(|&(score, hash)| (score.to_bits(), hash));
+            let members = expiries.iter().map(|(score, hash)| (*score, &hash[..]));
             Box::new(ScoreIndex::from_sorted(members))
         });
     }

@@ -12,7 +12,7 @@ use kvorum_base::wire::{Cursor, WireWrite};
 
 use super::Collection;
 use super::cell::{expiry_of, score_of};
-use super::expiry::score_of_time;
+use super::expiry::index_entry;
 use super::owner_index::OwnerIndex;
 use super::score_index::{ScoreIndex, score_sort_key};
 
@@ -126,7 +126,8 @@ impl Collection {
             let index = sort(&|all| {
                 self.for_each_cell(|name, cell| {
                     if let Some(at) = expiry_of(cell) {
-                        all.push(score_of_time(at), &self.seed.hash_key(name).to_be_bytes());
+                        let (score, hash) = index_entry(at, self.seed.hash_key(name));
+                        all.push(score, &hash);
                     }
                 })
             });

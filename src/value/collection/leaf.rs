@@ -413,14 +413,18 @@ impl<'a> LeafView<'a> {
         at + len
     }
 
-    /// Where the name of the sorted set member at `at` is, its score unless that needs decoding,
+    /// Where the name of the member at `at` is, a sorted set's score unless that needs decoding,
     /// and the offset of the next one.
     #[inline]
-    pub(crate) fn member(&self, mut at: usize) -> (Range<usize>, Option<f64>, usize) {
+    pub(crate) fn member(
+        &self,
+        kind: ValueKind,
+        mut at: usize,
+    ) -> (Range<usize>, Option<f64>, usize) {
         let head = self.bytes[at];
         at += 1;
         let len = varint(self.bytes, &mut at) as usize;
-        let end = self.end_after_name(ValueKind::Zset, head, at + len);
+        let end = self.end_after_name(kind, head, at + len);
         let score =
             self.bytes[..end].last_chunk().filter(|_| head & (FORM | SPECIAL) == RAW | SPECIAL);
         (at..at + len, score.copied().map(f64::from_le_bytes), end)

@@ -68,7 +68,7 @@ use super::element::{Element, OwnedName};
 use super::packed_entry::PackedElements;
 use super::view::ValueKind;
 
-use cell::{digest_of, expiry_of, is_cell_visible, register_of, score_of, to_element};
+use cell::{digest_of, expiry_of, is_cell_visible, member_at, register_of, score_of, to_element};
 use chunk_list::{BatchVec, ChunkList, ChunkPosition};
 use layout::ONLY_LEAF_SIZE_MAX;
 use leaf::{ACTORS_MAX, Cell, Leaf, LeafContext, LeafItem, LeafOrigin};
@@ -277,7 +277,26 @@ impl Collection {
         }
     }
 
-    /// The same for these members of a sorted set, and for the places of their new and old scores.
+    /// Whether its leaves are found by hashes, and none is paged out.
+    pub(super) fn is_hashed_in_memory(&self) -> bool {
+        !self.kind.is_ordered_by_name() && self.is_large() && !self.chunks.has_pages()
+    }
+
+    /// The leaves of these names in such a collection, prefetched in the same way.
+    pub(super) fn prefetched_leaves(&self, names: &mut dyn Iterator<Item = &[u8]>) -> Vec<&Leaf> {
+        let hashes: BatchVec<u64> = names.map(|name| self.seed.hash_key(name)).collect();
+        let positions = self.chunks.find_hashes(&hashes);
+        let leaves = positions.iter().map(|&position| self.chunks.run(position));
+        leaves.inspect(|leaf| leaf.prefetch()).collect()
+    }
+
+    /// The element of that name in its leaf.
+    pub(super) fn element_in<'l>(&'l self, leaf: &'l Leaf, name: &[u8]) -> Option<Element<'l>> {
+        let at = leaf.view().find(self.kind, name)?;
+        Some(to_element(self.kind, &leaf.item(self.leaf_context(), at)))
+    }
+
+    /// Prefetches these members of a sorted set, and the places of their new and old scores.
     pub(super) fn prefetch_scored(&self, members: &[(f64, &[u8])]) {
         if self.chunks.has_pages() {
             return;
@@ -422,6 +441,19 @@ impl Collection {
                 next = self.chunks.next(position).map(|position| (position, 0));
             }
         })
+    }
+
+    /// The members of a set or sorted set in storage order, unless some are paged out.
+    pub(super) fn members(&self) -> Option<impl Iterator<Item = Element<'_>>> {
+        let (context, mut leaves) = (self.leaf_context(), self.chunks.iter().peekable());
+        let (mut leaf, mut at) = (LeafView { bytes: &[], hlc: 0, lower: 0 }, 0);
+        (!self.chunks.has_pages()).then_some(std::iter::from_fn(move || {
+            while at == leaf.bytes.len() {
+                (leaf, at) = (leaves.next()?.view(), 0);
+                leaves.peek().inspect(|next| next.prefetch());
+            }
+            Some(member_at(leaf, context, &mut at))
+        }))
     }
 
     /// The elements before an index, in reverse storage order.

@@ -20,18 +20,13 @@ const BATCH_LEN: usize = 32;
 /// If at least one member in so many is removed, most leaves change, and all are swept in order.
 const SWEPT_SHARE_MIN: usize = 16;
 
-/// The places of the first and the last element in an index range, which must exist.
-pub(crate) fn range_ends(all: &Collection, indexes: &Range<usize>) -> [SortKey; 2] {
-    let ends = [indexes.start, indexes.end - 1];
-    if all.kind != ValueKind::Zset || all.is_large() {
-        return ends.map(|index| all.sort_key_at(index));
-    }
-    all.small_elements().range_ends(indexes).map(|(score, name)| (score, OwnedName::from(name)))
-}
-
 impl Collection {
     /// The place of the element at an index, which must exist.
     pub(crate) fn sort_key_at(&self, index: usize) -> SortKey {
+        if self.kind == ValueKind::Zset && !self.is_large() {
+            let (score, name) = self.small_elements().member_of_rank(index);
+            return (score, OwnedName::from(name));
+        }
         let mut found = None;
         self.for_each_ranked(index..index + 1, |name, cell| {
             let score = if self.kind == ValueKind::Zset { score_of(cell) } else { 0.0 };
@@ -134,7 +129,10 @@ impl Collection {
 
     /// Removes a range of a sorted set by one pass over its leaves, last to first.
     fn sweep_members(&mut self, indexes: Range<usize>, visit: &mut dyn FnMut(&[u8], &Cell<'_>)) {
-        let [first, last] = range_ends(self, &indexes);
+        // A range that reaches an end of the set needs no comparison there.
+        let bound = |is_needed: bool, index| is_needed.then(|| self.sort_key_at(index));
+        let first = bound(indexes.start > 0, indexes.start);
+        let last = bound(indexes.end < self.len(), indexes.end - 1);
         if let Some(index) = &mut self.score_index {
             index.remove_range(indexes.start, indexes.len());
         }
@@ -150,8 +148,9 @@ impl Collection {
             (kept.hlc, kept.lower, kept.count) = (leaf.hlc, leaf.lower, 0);
             for (at, item) in leaf.items(LeafContext { kind: self.kind, actors: &self.actors }) {
                 let member = (score_of(&item.cell), item.name.bytes());
-                if compare_members(member, (first.0, &first.1)).is_lt()
-                    || compare_members(member, (last.0, &last.1)).is_gt()
+                let order = |bound: &SortKey| compare_members(member, (bound.0, &bound.1));
+                if first.as_ref().is_some_and(|first| order(first).is_lt())
+                    || last.as_ref().is_some_and(|last| order(last).is_gt())
                 {
                     kept.append(&leaf.bytes[at..item.end]);
                     continue;

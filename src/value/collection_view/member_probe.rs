@@ -1,11 +1,10 @@
 //! Membership tests for set algebra, where one input is scanned and the others are probed.
 
-use crate::collection::cell::to_element;
 use crate::collection::chunk_index::ChunkIndex;
 use crate::element::Element;
 use crate::view::ValueKind;
 
-use super::{CollectionView, ElementIter};
+use super::{CollectionView, ElementIter, Elements};
 
 /// A search takes about as long as indexing so many members.
 const MEMBERS_PER_SEARCH: usize = 4;
@@ -19,9 +18,14 @@ pub struct MemberProbe<'v, 'a> {
 impl<'a> CollectionView<'a> {
     /// All elements in storage order, which spares a sorted set the sorting.
     pub fn members(&self) -> ElementIter<'_> {
-        match self.collection() {
-            Some(all) if self.kind == ValueKind::Zset => ElementIter(Box::new(all.iter_from(0))),
-            _ => self.iter(),
+        match self.elements() {
+            _ if !matches!(self.kind, ValueKind::Set | ValueKind::Zset) => self.iter(),
+            Elements::Listed(_) => self.iter(),
+            Elements::Packed(packed) => ElementIter(Box::new(packed.member_elements())),
+            Elements::Stored(all) => match all.members() {
+                Some(members) => ElementIter(Box::new(members)),
+                None => ElementIter(Box::new(all.iter_from(0))),
+            },
         }
     }
 
@@ -45,7 +49,7 @@ impl<'v> MemberProbe<'v, '_> {
     /// The member of that name.
     pub fn get(&mut self, name: &[u8]) -> Option<Element<'v>> {
         match &mut self.index {
-            Some(index) => index.item(name).map(|item| to_element(self.view.kind, &item)),
+            Some(index) => index.member(name),
             None => self.view.get(name),
         }
     }

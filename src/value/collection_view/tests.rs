@@ -116,6 +116,13 @@ fn check_against_model(pair: &ModelledCollection, now: UnixMs) -> Result<(), Tes
             prop_assert_eq!(fields.contains(name), visible.contains(name));
             prop_assert_eq!(fields.get(name).is_some(), visible.contains(name));
         }
+        let asked = Vec::from_iter((0..650).map(name));
+        let lookups = Vec::from_iter(fields.look_up(asked.iter().map(Vec::as_slice)));
+        prop_assert_eq!(lookups.len(), asked.len());
+        for (lookup, name) in lookups.iter().zip(&asked) {
+            prop_assert_eq!((lookup.name, lookup.exists()), (&name[..], visible.contains(name)));
+            prop_assert_eq!(lookup.element(), fields.get(name));
+        }
     }
     Ok(())
 }
@@ -135,7 +142,8 @@ proptest! {
                 _ => pair.set(name(number), expire_at.map(UnixMs)),
             }
         }
-        for now in nows.into_iter().map(UnixMs) {
+        // At time 0 nothing has expired, so lookups go in batches.
+        for now in nows.into_iter().chain([0]).map(UnixMs) {
             check_against_model(&pair, now)?;
             check_against_model(&pair.replicated(), now)?;
         }
@@ -153,11 +161,14 @@ proptest! {
         let view = CollectionView::borrowed(&pair.collection, UnixMs(0));
         let in_storage_order = names(CollectionView::borrowed(&other.collection, UnixMs(0)).members());
         prop_assert_eq!(in_storage_order.len(), other.model.len());
+        for member in view.members() {
+            prop_assert_eq!(Some(member.score), view.score(&member.name));
+        }
         for names in [in_storage_order, asked.into_iter().map(name).collect()] {
             let mut probe = view.probe(usize::MAX);
             for name in names {
                 prop_assert_eq!(probe.contains(&name), pair.model.contains_key(&name));
-                prop_assert_eq!(probe.get(&name), view.get(&name));
+                prop_assert_eq!(probe.get(&name).map(|it| it.score), view.score(&name));
             }
         }
     }
