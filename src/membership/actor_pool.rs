@@ -15,7 +15,7 @@
 //! The comparison cannot find a write that is only on a disk that is away. So the pool lasts only
 //! as long as the page cache, which is in no snapshot. A file system may be rolled back while it is
 //! mounted, though. So the pool is also given up if no other disk need have had each write: at W=1,
-//! or if another member was down together with this one.
+//! which the page cache records too, or if another member was down together with this one.
 
 /// The most actors that wait for reuse. More than one are needed only after crashes in a row.
 const WAITING_MAX: usize = 8;

@@ -3,7 +3,8 @@
 //! [`kvorum_membership::lineage`], [`kvorum_membership::resume_points`] and
 //! [`kvorum_membership::history`].
 //!
-//! Invariant: the incarnation, the lineage and the actor change only under the `link_up_lock`.
+//! Invariant: the incarnation, the lineage and the choice of the actor change only under
+//! the `link_up_lock`.
 
 use std::io;
 use std::sync::Arc;
@@ -244,7 +245,7 @@ impl DirectoryCheck {
             "data directory is older than a peer's record of this node (wiped or restored?); \
              recovering from replicas"
         );
-        self.engine.store.set_actor(state.incarnation().lasting_actor(self.cluster.id()));
+        self.repair.pending_sync.take_new_actor(state.unused_actor(self.cluster.id()));
         if let Some(links) = self.replication.running() {
             links.set_boot(state.boot());
         }
@@ -332,7 +333,7 @@ impl DirectoryCheck {
         let peers = self.cluster.peers().map(|peer| self.cluster.routes.node(peer));
         self.cluster.histories.on_all_linked(peers);
         if state.is_complete() {
-            self.engine.store.set_actor(self.checked_actor());
+            self.repair.pending_sync.resume_actor(self.checked_actor());
         }
         if self.can_check_pool()
             && let Err(why) = self.check_pool()

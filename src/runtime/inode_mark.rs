@@ -3,6 +3,8 @@
 //! The mark is Linux's write-lifetime hint (fcntl(2), `F_SET_RW_HINT`). It belongs to the cached
 //! inode: it outlives a process and the mounts of a container, and ends when the file system is
 //! unmounted. The kernel may also drop it from an unused inode, which only errs on the safe side.
+//!
+//! A mark carries one flag, which no rollback of the files can undo.
 
 #![allow(unsafe_code)]
 
@@ -16,7 +18,9 @@ mod linux {
 
     pub(super) const F_GET_RW_HINT: c_int = 1035;
     pub(super) const F_SET_RW_HINT: c_int = 1036;
-    pub(super) const RWH_WRITE_LIFE_SHORT: u64 = 2;
+
+    /// `RWH_WRITE_LIFE_SHORT` and `RWH_WRITE_LIFE_MEDIUM`: the marks without and with the flag.
+    pub(super) const MARKS: [u64; 2] = [2, 3];
 
     /// Runs one of the two commands, and returns the hint afterwards.
     pub(super) fn hint(file: &File, command: c_int, mut hint: u64) -> Option<u64> {
@@ -27,20 +31,22 @@ mod linux {
 }
 
 /// Marks `file`, if the system can.
-pub fn set(file: &File) {
+pub fn set(file: &File, flag: bool) {
     #[cfg(target_os = "linux")]
-    linux::hint(file, linux::F_SET_RW_HINT, linux::RWH_WRITE_LIFE_SHORT);
+    linux::hint(file, linux::F_SET_RW_HINT, linux::MARKS[usize::from(flag)]);
     #[cfg(not(target_os = "linux"))]
-    let _ = file;
+    let _ = (file, flag);
 }
 
-/// Whether `file` has the mark.
-pub fn is_set(file: &File) -> bool {
+/// The flag of the mark, if `file` has one.
+pub fn get(file: &File) -> Option<bool> {
     #[cfg(target_os = "linux")]
-    return linux::hint(file, linux::F_GET_RW_HINT, 0) == Some(linux::RWH_WRITE_LIFE_SHORT);
+    return linux::hint(file, linux::F_GET_RW_HINT, 0)
+        .filter(|hint| linux::MARKS.contains(hint))
+        .map(|hint| hint == linux::MARKS[1]);
     #[cfg(not(target_os = "linux"))]
     {
         let _ = file;
-        false
+        None
     }
 }

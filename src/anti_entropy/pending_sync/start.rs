@@ -144,6 +144,11 @@ impl PendingSync {
         self.start_progress != StartProgress::Stalled && self.is_uncompared(vnode)
     }
 
+    /// Whether any vnode that it still shares is [uncompared](Self::is_uncompared).
+    pub fn has_uncompared(&self) -> bool {
+        self.uncompared.iter().any(|&vnode| self.local_replicas(vnode).next().is_some())
+    }
+
     /// Whether the next process must [start unchecked](StartupState::is_unchecked) too.
     pub fn is_unchecked(&self) -> bool {
         self.is_unchecked && self.peers.values().any(|state| !state.pending.is_empty())

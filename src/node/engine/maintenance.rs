@@ -193,8 +193,8 @@ impl Engine {
         {
             warn!(%error, "cannot persist that the WAL has bounds; the next start does not check them");
         }
-        if past.clean {
-            // The same actor continues, and the WAL has no record of the keys that it handed off
+        if past.clean || self.node_state.has_inherited_actor() {
+            // An earlier actor continues, and the WAL has no record of the keys that it handed off
             // and dropped.
             self.store.suspect_forgotten();
         }

@@ -1,4 +1,5 @@
-//! The driver of [`PendingSync`], which decides whether this node counts toward quorums.
+//! The driver of [`PendingSync`], which decides whether this node counts toward quorums, and when it
+//! may write under the actor of an earlier start.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,9 +11,10 @@ use crate::engine::Engine;
 use crate::replication::Replication;
 use crate::request::Executor;
 use kvorum_anti_entropy::pending_sync::{Effect, PendingSync};
-use kvorum_base::id::NodeId;
+use kvorum_base::id::{Actor, NodeId};
 use kvorum_base::time::MonotonicMs;
 use kvorum_peer::message::Message;
+use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::{info, warn};
 
 /// Minimum time that this node is not quorum-eligible after a long process pause, so that it first
@@ -26,6 +28,8 @@ pub(crate) struct PendingSyncDriver {
     replication: Arc<Replication>,
     executor: Arc<Executor>,
     mailboxes: ExchangeMailboxes,
+    /// The actor that waits for the start comparison.
+    next_actor: Mutex<Option<Actor>>,
 }
 
 impl PendingSyncDriver {
@@ -39,7 +43,29 @@ impl PendingSyncDriver {
             replication: executor.replication.clone(),
             executor: executor.clone(),
             mailboxes: mailboxes.clone(),
+            next_actor: Mutex::new(None),
         }
+    }
+
+    /// Writes under an actor that has never written.
+    pub(crate) fn take_new_actor(&self, actor: Actor) {
+        let mut next = self.next_actor.lock();
+        *next = None;
+        self.engine.store.set_actor(actor);
+    }
+
+    /// Writes under `actor` once each vnode has been compared with a peer. The log may lack some of
+    /// its earlier writes without a trace, and a new one would cover those. The node may serve before
+    /// that, if the comparisons stall.
+    pub(crate) fn resume_actor(&self, actor: Actor) {
+        *self.next_actor.lock() = Some(actor);
+        self.poll_next_actor();
+    }
+
+    fn poll_next_actor(&self) {
+        let is_compared = !self.cluster.unsettled.read(PendingSync::has_uncompared);
+        let mut next = self.next_actor.lock();
+        next.take_if(|_| is_compared).into_iter().for_each(|it| self.engine.store.set_actor(it));
     }
 
     /// Feeds an event to the pending-sync state machine and applies its effects.
@@ -73,6 +99,8 @@ impl PendingSyncDriver {
 
     /// Handles a change of this node's quorum eligibility.
     fn on_eligibility_changed(&self) {
+        // First, or the first writes would add the interim actor to their keys.
+        self.poll_next_actor();
         let (is_eligible, lacking) = self
             .cluster
             .unsettled

@@ -65,8 +65,8 @@ pub struct Machine {
     pub reboots: Cell<u64>,
     /// What tells its data directory from a copy of the files.
     pub dir_stamp: Cell<u64>,
-    /// Whether the volume of that directory has stayed mounted since a process last used it.
-    pub has_inode_mark: Cell<bool>,
+    /// The [mark](crate::inode_mark) of that directory, until its volume is unmounted.
+    pub inode_mark: Cell<Option<bool>>,
     /// Whether its node has only the capabilities of the previous release.
     pub is_previous_release: Cell<bool>,
     /// What its processes have printed.

@@ -254,7 +254,7 @@ impl Testbed {
 
     pub(crate) fn remount(&self, id: usize) {
         let host = &self.hosts[&id];
-        host.machine.has_inode_mark.set(false);
+        host.machine.inode_mark.set(None);
         host.reset_sync_time();
     }
 

@@ -39,7 +39,13 @@ fn hint_outlives_the_first_replica_that_has_received_it() {
 fn second_increment_on_a_fallback_keeps_the_first() {
     simulate(|| {
         let cluster = &mut start(5, EVENTUAL, "");
-        for count in ["1", "2"] {
+        for count in ["1", "2", "3"] {
+            // After two crashes, each has its first actor again.
+            for node in [4, 5, 4, 5].into_iter().filter(|_| count == "3") {
+                cluster.kill(node);
+                cluster.restart(node);
+                settle();
+            }
             REPLICAS.into_iter().for_each(|node| cluster.kill(node));
             settle();
             run(cluster, 4, "INCR counter");

@@ -8,7 +8,7 @@ use crate::support::client::Value;
 use crate::support::cluster::Cluster;
 use crate::support::env::env_or;
 
-use super::{EVENTUAL, Level, await_equal, run, settle, start, try_run};
+use super::{EVENTUAL, Level, await_equal, random_text, run, run_each, settle, start, try_run};
 
 /// Increments of one counter. One that fails may have been applied.
 #[derive(Default)]
@@ -96,18 +96,21 @@ enum Rollback {
     OfTwo,
     /// It is rolled back in place, and W is 1.
     AtW1,
-    /// A snapshot is mounted, which is from before a client first asked for W=1.
+    /// It is rolled back in place, to before a client first asked for W=1.
     BeforeLoweredW,
+    /// A snapshot of that time is mounted.
+    ToMountedSnapshot,
 }
 
 #[test]
 fn increments_return_with_their_disk_after_further_crashes() {
     simulate(|| {
-        for rollback in [Rollback::OfTwo, Rollback::AtW1, Rollback::BeforeLoweredW] {
-            let contract = if rollback == Rollback::AtW1 { (3, 1, 1) } else { EVENTUAL };
+        use Rollback::{AtW1, BeforeLoweredW, OfTwo, ToMountedSnapshot};
+        for rollback in [OfTwo, AtW1, BeforeLoweredW, ToMountedSnapshot] {
+            let contract = if rollback == AtW1 { (3, 1, 1) } else { EVENTUAL };
             let (cluster, counter) = (&mut start(3, contract, ""), &mut Counter::default());
             counter.crash_first(cluster);
-            let lost: &[usize] = if rollback == Rollback::OfTwo { &[1, 2] } else { &[1] };
+            let lost: &[usize] = if rollback == OfTwo { &[1, 2] } else { &[1] };
             let snapshots = Vec::from_iter(lost.iter().map(|&node| cluster.back_up(node)));
             cluster.partition(lost, &[2, 3][lost.len() - 1..]);
             settle();
@@ -117,7 +120,7 @@ fn increments_return_with_their_disk_after_further_crashes() {
             lost.iter().for_each(|&node| cluster.kill(node));
             let original = cluster.back_up(1);
             lost.iter().zip(&snapshots).for_each(|(&node, disk)| cluster.restore(node, disk));
-            if rollback == Rollback::BeforeLoweredW {
+            if rollback == ToMountedSnapshot {
                 cluster.mount_again(1);
             }
             cluster.heal();
@@ -153,5 +156,42 @@ fn actor_whose_writes_the_log_lacks_waits_for_a_comparison() {
         cluster.heal();
         counter.crash_first(cluster);
         counter.assert_sum(cluster);
+    });
+}
+
+/// Only the log is older, so `life` offers an actor whose writes it lacks. Repair is so slow that
+/// the node serves before it has compared.
+#[test]
+fn actor_is_not_resumed_on_an_uncompared_log() {
+    simulate(|| {
+        for is_clean in [false, true] {
+            let cluster = &mut start(3, EVENTUAL, "--exchange-rate 1mb");
+            run_each(cluster, 1, 0..40, "SADD cart:# first");
+            settle();
+            let older = cluster.back_up(1);
+            run_each(cluster, 1, 0..40, "SADD cart:# second");
+            run_each(cluster, 1, 0..400, &format!("SET blob:# {}", random_text(20_000)));
+            if is_clean {
+                assert!(cluster.terminate(1).success());
+            } else {
+                cluster.kill(1);
+                cluster.restart(1);
+                settle();
+                cluster.kill(1);
+            }
+            let life = cluster.read_file(1, "life").expect("the state file");
+            cluster.restore(1, &older);
+            cluster.write_file(1, "life", &life);
+            cluster.throttle(1, 100_000);
+            cluster.launch(1);
+            settle();
+            run_each(cluster, 1, 0..40, "SADD cart:# third");
+            cluster.throttle(1, 10_000_000);
+            cluster.await_settled();
+            await_equal(cluster);
+            for nth in 0..40 {
+                assert_eq!(run(cluster, 2, &format!("SCARD cart:{nth}")), Value::Integer(3));
+            }
+        }
     });
 }

@@ -34,16 +34,16 @@ pub(super) struct DirLock {
 }
 
 impl DirLock {
-    /// Whether the page cache still has what an earlier process has written since it
-    /// [marked](Self::mark_cache) it.
-    pub(super) fn has_cache_mark(&self) -> bool {
-        if_simulated!(kvorum_runtime::simulator::machine().has_inode_mark.get());
-        self.file.as_ref().is_some_and(inode_mark::is_set)
+    /// What an earlier process has [marked](Self::mark_cache) the page cache with, if that still has
+    /// all that the process has written.
+    pub(super) fn cache_mark(&self) -> Option<bool> {
+        if_simulated!(kvorum_runtime::simulator::machine().inode_mark.get());
+        self.file.as_ref().and_then(inode_mark::get)
     }
 
-    pub(super) fn mark_cache(&self) {
-        if_simulated!(kvorum_runtime::simulator::machine().has_inode_mark.set(true));
-        self.file.iter().for_each(inode_mark::set);
+    pub(super) fn mark_cache(&self, has_sole_copies: bool) {
+        if_simulated!(kvorum_runtime::simulator::machine().inode_mark.set(Some(has_sole_copies)));
+        self.file.iter().for_each(|file| inode_mark::set(file, has_sole_copies));
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn is_in_use(dir: &Path) -> bool {
     flock(&file, FlockOperation::NonBlockingLockShared).is_err()
 }
 
-/// The same as [`DirLock::has_cache_mark`], without the lock.
+/// Whether `dir` has a [mark](DirLock::cache_mark). It needs no lock.
 pub(super) fn has_cache_mark(dir: &Path) -> bool {
-    File::open(dir.join(LOCK)).is_ok_and(|file| inode_mark::is_set(&file))
+    File::open(dir.join(LOCK)).is_ok_and(|file| inode_mark::get(&file).is_some())
 }

@@ -118,7 +118,7 @@ pub struct NodeState {
     pub damaged_files: DamagedFiles,
     /// What this process writes into the lanes that it opens.
     pub log_owner: LogOwner,
-    _lock: DirLock,
+    lock: DirLock,
 }
 
 impl NodeState {
@@ -163,7 +163,7 @@ impl NodeState {
         if before.is_none() {
             directory.topology_epoch = topology_file::read(dir)?.map_or(0, |it| it.epoch().0);
         }
-        directory.count_mount(lock.has_cache_mark());
+        directory.count_mount(lock.cache_mark().is_some());
         let last_shutdown =
             before.as_ref().map_or(LastShutdown::NONE, |old| shutdown_before(old, &directory));
         let boot = match &before {
@@ -235,7 +235,10 @@ impl NodeState {
             stamp: Some(lock.stamp.clone()),
             lineage,
             forked_at: before.as_ref().map_or(Hlc::ZERO, |old| old.forked_at),
-            has_sole_copies: before.as_ref().is_some_and(|old| old.has_sole_copies),
+            // The state file may have been rolled back together with such copies.
+            has_sole_copies: before
+                .as_ref()
+                .is_some_and(|old| old.has_sole_copies || lock.cache_mark() == Some(true)),
             partial_repair: before.as_ref().map(|old| old.partial_repair).unwrap_or_default(),
             directory,
         };
@@ -247,7 +250,7 @@ impl NodeState {
             write(dir, &state)?;
         }
         // Only now, or a crash in between would hide the new mount.
-        lock.mark_cache();
+        lock.mark_cache(state.has_sole_copies);
         [FILE, peer_incarnations::FILE].into_iter().for_each(|name| reserve_replacement(dir, name));
         FileMirror::of_process().watch(dir)?;
         Ok(NodeState {
@@ -268,7 +271,7 @@ impl NodeState {
             last_shutdown,
             resumed: before.is_some(),
             damaged_files,
-            _lock: lock,
+            lock,
         })
     }
 
@@ -374,6 +377,7 @@ impl NodeState {
     /// The directory cannot be written. Nothing was changed.
     pub fn record_sole_copies(&self) -> io::Result<()> {
         self.update(|state| state.has_sole_copies = true)?;
+        self.lock.mark_cache(true);
         self.has_sole_copies.store(true, Ordering::Release);
         Ok(())
     }
