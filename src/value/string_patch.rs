@@ -19,6 +19,7 @@ use kvorum_base::wire::{Cursor, StackBuffer, WireError, WireWrite};
 use kvorum_causality::context::CausalContext;
 
 use super::collection::leaf::CellUpdate;
+use super::compressed::PackedBytes;
 use super::document::{DOCUMENT_NAME, only_document};
 use super::entry::{Entry, KeyMeta};
 use super::record::STRING_PATCH;
@@ -200,10 +201,15 @@ impl Entry {
         (!value.as_packed().lz4).then(|| (dot, value.clone()))
     }
 
+    /// The stored bytes of the only string with its dot, unless the entry has more than that.
+    pub fn only_string(&self) -> Option<(Dot, PackedBytes<'_>)> {
+        let (dot, value, _) = self.string.as_single().filter(|_| !self.has_large_collection())?;
+        Some((dot, value.as_packed()))
+    }
+
     /// The dot of the only string or document.
     pub fn only_value_dot(&self) -> Option<Dot> {
-        let string = || self.only_string_dot().filter(|_| !self.has_large_collection());
-        only_document(self).map(|(dot, _)| dot).or_else(string)
+        only_document(self).or_else(|| self.only_string()).map(|(dot, _)| dot)
     }
 
     /// The dot of its string, unless that has siblings.

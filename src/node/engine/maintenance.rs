@@ -137,7 +137,7 @@ impl Engine {
                     };
                     block_in_place(|| due.iter().for_each(compress));
                 }
-                store.recount_patched_documents();
+                store.recount_patched_values();
             }
         }
     }

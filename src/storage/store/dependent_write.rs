@@ -2,8 +2,8 @@
 //! long strings and documents, and range removals.
 //!
 //! A patched value stays decoded and uncompressed, so that the next patch changes it in place.
-//! Once it has rested, it is compressed again. Patched documents have a quota, because an edit of a
-//! few bytes can make one many times larger. Beyond it, a document is compressed and logged whole.
+//! Once it has rested, it is compressed again. Patched values have a quota, because an edit of a
+//! few bytes can make one many times larger. Beyond it, a value is compressed and logged whole.
 
 use std::sync::atomic::Ordering;
 
@@ -25,6 +25,9 @@ use super::{Store, VnodeState};
 
 /// A patched value is compressed when it has not been written for this long.
 pub(super) const REST_MS: u64 = 10_000;
+
+/// A longer string is outside the quota, since each edit would take too long to compress it.
+const COUNTED_STRING_SIZE_MAX: usize = 64 << 10;
 
 /// Whether `change` may have a dependent record.
 #[inline]
@@ -84,7 +87,7 @@ impl Store {
         !self.state(vnode).patched_values.is_empty()
     }
 
-    /// Counts the patched document in `entry` toward the quota. Returns `false`, having compressed
+    /// Counts the patched value in `entry` toward the quota. Returns `false`, having compressed
     /// it, if it does not fit.
     #[inline(never)] // Common requests skip it.
     pub(super) fn admit_patched(
@@ -93,16 +96,26 @@ impl Store {
         hash: u64,
         entry: &mut Entry,
     ) -> bool {
-        let Some((dot, text)) = only_document(entry).filter(|(_, text)| !text.lz4) else {
+        let (document, counted) = (only_document(entry), vnode.patched_values.get(&hash).copied());
+        let string = || {
+            let string = entry.only_string().filter(|_| counted != Some(0));
+            string.filter(|(_, text)| text.len() <= COUNTED_STRING_SIZE_MAX)
+        };
+        let Some((dot, text)) = document.or_else(string).filter(|(_, text)| !text.lz4) else {
             return true;
         };
         let (total, size) = (&self.open_documents.patched_size, text.len());
-        let counted = vnode.patched_values.get(&hash).copied().unwrap_or(0);
+        let counted = counted.unwrap_or(0);
         let added = size.saturating_sub(counted);
         if total.load(Ordering::Relaxed) + added > self.document_quota()
             && self.has_own_space_for(id, size)
         {
             let packed = PackedBuf::pack(text.bytes);
+            if document.is_none() && !packed.as_packed().lz4 {
+                // The patch has not made it larger, so it stays outside the quota until it rests.
+                vnode.patched_values.insert(hash, 0);
+                return true;
+            }
             entry.repack_value(dot, packed);
             vnode.patched_values.remove(&hash);
             return false;
@@ -112,8 +125,8 @@ impl Store {
         true
     }
 
-    /// Returns the quota of the documents that are compressed again, or gone.
-    pub fn recount_patched_documents(&self) {
+    /// Returns the quota of the values that are compressed again, or gone.
+    pub fn recount_patched_values(&self) {
         let total = &self.open_documents.patched_size;
         if total.load(Ordering::Relaxed) > 0 {
             let size_in = |vnode| self.state(VnodeId(vnode)).patched_values.values().sum::<usize>();
@@ -146,8 +159,8 @@ impl VnodeState {
         }
     }
 
-    /// Whether the key of this hash is a document within the quota of patched ones.
-    pub(super) fn has_patched_document(&self, hash: u64) -> bool {
+    /// Whether the key of this hash has a value within the quota of patched ones.
+    pub(super) fn is_within_quota(&self, hash: u64) -> bool {
         self.patched_values.get(&hash).is_some_and(|&size| size > 0)
     }
 }

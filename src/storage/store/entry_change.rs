@@ -286,7 +286,7 @@ impl ChangedKey<'_> {
         Some(Ok(self.log(vnode, entry, None, record)))
     }
 
-    /// `record`, unless it has patched a document that must be compressed and logged whole.
+    /// `record`, unless it has patched a value that must be compressed and logged whole.
     #[inline]
     fn within_quota<'r>(
         &self,
@@ -296,10 +296,7 @@ impl ChangedKey<'_> {
     ) -> LoggableRecord<'r> {
         let is_patch = matches!(record, LoggableRecord::Delta(bytes) if is_dependent(bytes));
         let VnodeLog { store, vnode: id, .. } = self.journal;
-        if unlikely!(is_patch)
-            && entry.has_large_collection()
-            && !store.admit_patched((id, vnode), self.hash, entry)
-        {
+        if unlikely!(is_patch) && !store.admit_patched((id, vnode), self.hash, entry) {
             return LoggableRecord::Insufficient;
         }
         record

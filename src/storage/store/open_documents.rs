@@ -103,7 +103,7 @@ impl OpenDocuments {
 }
 
 impl Store {
-    /// The most bytes in this cache, and the most of patched documents.
+    /// The most bytes in this cache, and the most of patched values.
     pub(super) fn document_quota(&self) -> usize {
         let memory = Some(self.sweep.budget()).filter(|&it| it > 0).unwrap_or(usize::MAX);
         let lanes = self.log().map_or(1, |log| log.lanes()) as u64;

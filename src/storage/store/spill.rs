@@ -630,7 +630,7 @@ impl VnodeWrite<'_> {
                 SpillDecision::Append if store.is_replaying() && !appends => continue,
                 // It is compressed first, once it has rested.
                 SpillDecision::Append
-                    if self.vnode.has_patched_document(store.seed().hash_key(block.key())) => {}
+                    if self.vnode.is_within_quota(store.seed().hash_key(block.key())) => {}
                 // The vnode is not idle: the disk may have space at the next pass.
                 SpillDecision::Append
                     if !appends || !store.has_own_space_for(journal.vnode, before.bytes) => {}

@@ -56,7 +56,7 @@ pub(crate) struct VnodeState {
     pub(super) concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
     pub(super) observer: ChangeObserver,
     /// The hashes of the keys whose values were patched, and are not compressed yet. With each,
-    /// the bytes that it has of the quota of documents.
+    /// the bytes that it has of their quota.
     pub(super) patched_values: PrehashedMap<usize>,
     pub(super) long_values: LongValues,
     /// Position of the last clear of all keys. All earlier frames are dead.

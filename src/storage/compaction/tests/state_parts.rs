@@ -15,7 +15,7 @@ use kvorum_value::fixtures::{KINDS, addition, filled, len_of};
 use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::record::{decode, is_dependent};
 use kvorum_value::string_patch::StringEdit;
-use kvorum_value::view::ValueKind;
+use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::compaction::{NOW, StoreFixture, UNREPLICATED, log_dir, vnode_of};
 
@@ -210,6 +210,27 @@ fn patches_are_logged_small_merged_in_order_and_compressed_at_rest() {
         rig.store.compress_rested_values(vnode_of(KEY), UnixMs(NOW.0 + 60_000));
         assert!(rig.store.memory() < 1_000 && !rig.store.has_patched_values(vnode_of(KEY)));
         assert_eq!(text(&restart(rig, disk, 0)), expected);
+    }
+}
+
+#[test]
+fn patches_of_many_strings_stay_within_the_quota() {
+    let disk = SimDisk::default();
+    let rig = open(&disk, 16 << 20);
+    let keys = || (0..2_000).map(|nth| format!("bitmap:{nth}"));
+    keys().for_each(|key| rig.put(&key, &"a".repeat(5_000)));
+    let before = rig.store.memory();
+    for at in [0, 1] {
+        let patch = Mutation::Patch(Box::new(StringEdit::at(5_000, at, b"b"[..].into())));
+        keys().for_each(|key| rig.apply(key.as_bytes(), &patch));
+    }
+    assert!(rig.store.memory() < before + (2 << 20), "{} bytes", rig.store.memory());
+    let (rig, expected) = (restart(rig, &disk, 16 << 20), format!("bb{}", "a".repeat(4_998)));
+    for key in keys().map(String::into_bytes) {
+        let text = rig.store.read(vnode_of(&key), NOW, |keys| {
+            Some(keys.view(&key)?.string().unwrap().into_owned())
+        });
+        assert_eq!(text.as_deref(), Some(expected.as_bytes()));
     }
 }
 
