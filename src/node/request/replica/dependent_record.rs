@@ -88,7 +88,9 @@ impl ReplicaReceiver {
     }
 
     fn request_entries(&self, link: &Outbox, waiting: &mut WaitingRecords) {
-        let Some((id, keys)) = waiting.take_due(self.cluster.monotonic_now()) else { return };
+        let (routes, now) = (&self.cluster.routes, self.cluster.monotonic_now());
+        let is_replica = |vnode| routes.receives_writes(vnode, routes.me());
+        let Some((id, keys)) = waiting.take_due(now, is_replica) else { return };
         self.metrics.entries_requested.add(keys.len() as u64);
         for (nth, key) in keys.iter().enumerate() {
             let id = if nth + 1 == keys.len() { id } else { 0 };

@@ -136,8 +136,14 @@ impl WaitingRecords {
     }
 
     /// The id of a new request and the keys that it asks for, if one is due. One is open at a time.
-    pub(crate) fn take_due(&mut self, now: MonotonicMs) -> Option<(u64, Vec<Vec<u8>>)> {
-        let is_overdue = now.since(self.records.first()?.since) >= WAIT_MS;
+    /// A fallback replica does not wait, since no earlier record is on its way there.
+    pub(crate) fn take_due(
+        &mut self,
+        now: MonotonicMs,
+        is_replica: impl Fn(VnodeId) -> bool,
+    ) -> Option<(u64, Vec<Vec<u8>>)> {
+        let is_overdue = now.since(self.records.first()?.since) >= WAIT_MS
+            || self.records.iter().any(|record| !is_replica(record.vnode));
         let is_busy = self.answered < self.requested || self.txns_in_background > 0;
         if is_busy || !is_overdue && self.records.len() <= WAITING_MAX {
             return None;
@@ -197,14 +203,21 @@ mod tests {
         waiting.add(third, VnodeId(3), &patch(b'k'), MonotonicMs(0));
         waiting.add(second, VnodeId(2), &patch(b'k'), MonotonicMs(0));
         assert_eq!(waiting.retry(|_, _, _| false), []);
-        assert_eq!(waiting.take_due(MonotonicMs(WAIT_MS - 1)), None);
+        assert_eq!(waiting.take_due(MonotonicMs(WAIT_MS - 1), |_| true), None);
         let mut merged = 1;
         let in_order = |write: VnodeId, _: &[u8], _| {
             merged += u16::from(write.0 == merged + 1);
             write.0 == merged
         };
         assert_eq!(waiting.retry(in_order), [second, third]);
-        assert_eq!(waiting.take_due(MonotonicMs(WAIT_MS)), None);
+        assert_eq!(waiting.take_due(MonotonicMs(WAIT_MS), |_| true), None);
+    }
+
+    #[test]
+    fn fallback_replica_asks_at_once() {
+        let (mut stream, mut waiting) = (StreamReceiver::default(), WaitingRecords::default());
+        waiting.add(stream.defer(1), VnodeId(0), &patch(b'k'), MonotonicMs(0));
+        assert_eq!(waiting.take_due(MonotonicMs(0), |_| false), Some((1, vec![b"k".to_vec()])));
     }
 
     #[test]
@@ -232,12 +245,18 @@ mod tests {
         let positions = [1, 2, 3].map(|seq| stream.defer(seq));
         waiting.add(positions[0], VnodeId(0), &patch(b'a'), MonotonicMs(0));
         waiting.add(positions[1], VnodeId(0), &patch(b'a'), MonotonicMs(50));
-        assert_eq!(waiting.take_due(MonotonicMs(WAIT_MS)), Some((1, vec![b"a".to_vec()])));
+        assert_eq!(
+            waiting.take_due(MonotonicMs(WAIT_MS), |_| true),
+            Some((1, vec![b"a".to_vec()]))
+        );
         waiting.add(positions[2], VnodeId(0), &patch(b'b'), MonotonicMs(WAIT_MS));
-        assert_eq!(waiting.take_due(MonotonicMs(9 * WAIT_MS)), None);
+        assert_eq!(waiting.take_due(MonotonicMs(9 * WAIT_MS), |_| true), None);
         waiting.on_answered(7);
         assert_eq!(waiting.retry(|_, _, _| false), positions[..2]);
-        assert_eq!(waiting.take_due(MonotonicMs(9 * WAIT_MS)), Some((2, vec![b"b".to_vec()])));
+        assert_eq!(
+            waiting.take_due(MonotonicMs(9 * WAIT_MS), |_| true),
+            Some((2, vec![b"b".to_vec()]))
+        );
         assert_eq!(waiting.retry(|_, _, _| false), []);
     }
 }
