@@ -26,7 +26,7 @@ pub(crate) enum MergeRule {
     Merge(ReplyMerge),
     /// The parts are arrays whose elements become one array (KEYS).
     Concat,
-    /// Any part that is not null (RANDOMKEY).
+    /// A random part that is not null (RANDOMKEY).
     Any,
     /// The parts are arrays of numbers (KV.REPAIR, KV.DIVERGENCE).
     Columns(ColumnMerge),
@@ -166,11 +166,11 @@ pub(super) fn merge<'a>(
         }
         MergeRule::Only => parts.for_each(|part| reply.bytes.extend_from_slice(part)),
         MergeRule::Any => {
-            let null = |part: &&[u8]| part.starts_with(b"_") || part.starts_with(b"$-1");
-            let mut parts = parts.peekable();
-            let first = parts.peek().copied().unwrap_or_default();
-            let found = parts.find(|part| !null(part)).unwrap_or(first);
-            reply.bytes.extend_from_slice(found);
+            let found: Vec<_> = parts.filter(|part| !is_null_reply(part)).collect();
+            match fastrand::choice(found) {
+                Some(part) => reply.bytes.extend_from_slice(part),
+                None => reply.null(),
+            }
         }
     }
 }

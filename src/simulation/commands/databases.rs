@@ -215,6 +215,22 @@ fn dbsize_leaves_out_expired_keys_that_are_still_stored() {
 }
 
 #[test]
+fn randomkey_reaches_every_key_of_every_linear_group() {
+    simulate(|| {
+        for layout in ["together", "spread"] {
+            let args = format!("--level linear --layout {layout} --vnodes 16");
+            let cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args(&args));
+            let mut client = client_in(&cluster, 2, 0);
+            let set = |nth: usize| ["SET", &format!("key:{nth}"), "v"].map(str::to_owned).to_vec();
+            client.pipeline((0..20).map(set)).expect("answers");
+            let drawn = client.pipeline((0..1_500).map(|_| vec!["RANDOMKEY".to_owned()]));
+            let drawn = BTreeSet::from_iter(drawn.expect("answers").iter().map(Value::text));
+            assert!(drawn.len() == 20 && drawn.iter().all(|it| it.contains("key:")), "{drawn:?}");
+        }
+    });
+}
+
+#[test]
 fn randomkey_reaches_every_key_of_its_database_among_many_of_another() {
     simulate(|| {
         let cluster = Cluster::start(1, 1, 1, 1);
