@@ -34,6 +34,9 @@ const TIGHT_CPU_PERCENT: u64 = 40;
 /// What is left after a pass that moves fewer bytes cannot be moved.
 const MOVED_MIN: u64 = 256 << 10;
 
+/// Nor can it if so many passes in a row change the free bytes by less than [`OVERHEAD_STEP`].
+const STAGNANT_PASSES_MAX: u32 = 3;
+
 /// The percent of a core for a pass.
 const CPU_PERCENT_MIN: u64 = 10;
 
@@ -59,6 +62,26 @@ pub(super) struct Defragmenter {
     is_tight: AtomicBool,
     /// The running pass's share of a core; 0 if there is none.
     pub(super) cpu_percent: AtomicU64,
+}
+
+/// Notices passes that move without a gain. Allocations that cannot move keep their slabs sparse, and
+/// under load the others wander among those.
+#[derive(Default)]
+struct StagnationCheck {
+    /// The free bytes in slabs when they last changed much, and the passes since.
+    fragmented: u64,
+    passes: u32,
+}
+
+impl StagnationCheck {
+    /// Records the free bytes before a pass. Returns whether it should be the last.
+    fn on_pass(&mut self, fragmented: u64) -> bool {
+        if fragmented.abs_diff(self.fragmented) >= OVERHEAD_STEP {
+            *self = StagnationCheck { fragmented, passes: 0 };
+        }
+        self.passes += 1;
+        self.passes > STAGNANT_PASSES_MAX
+    }
 }
 
 impl Defragmenter {
@@ -101,12 +124,14 @@ impl Defragmenter {
 
     fn run(&self, engine: &Engine) {
         let Some(mut advisor) = SlabAdvisor::take_over_thread() else { return };
+        let mut stagnation = StagnationCheck::default();
         while self.is_due() {
             let before = HeapStats::read().unwrap_or_default();
+            let is_stagnant = stagnation.on_pass(before.fragmented());
             let groups = engine.attached().into_iter().map(|group| Arc::downgrade(&group.store));
             let stores: Vec<_> = groups.chain([Arc::downgrade(&engine.store)]).collect();
             self.run_pass(engine, &stores, &mut advisor);
-            if std::mem::take(&mut advisor.moved_bytes) < MOVED_MIN {
+            if std::mem::take(&mut advisor.moved_bytes) < MOVED_MIN || is_stagnant {
                 self.immovable.store(before.fragmented(), Relaxed);
             }
         }
@@ -155,5 +180,16 @@ mod tests {
         let percent = |megabytes: u64| cpu_percent(PROCESS_BYTES + (megabytes << 20), 600 << 20);
         assert_eq!([100, 600, 650, 700, 5_000].map(percent), [10, 10, 50, 100, 100]);
         assert_eq!(cpu_percent(1 << 40, 0), 10);
+    }
+
+    #[test]
+    fn passes_end_once_they_neither_gain_nor_fall_behind() {
+        let last_pass = |kib: &[u64]| {
+            let mut check = StagnationCheck::default();
+            kib.iter().position(|kib| check.on_pass(kib << 10))
+        };
+        assert_eq!(last_pass(&[35_000, 35_400, 34_700, 35_100, 35_000]), Some(3));
+        assert_eq!(last_pass(&[35_000, 34_500, 34_000, 33_500, 33_000, 32_500, 32_000]), None);
+        assert_eq!(last_pass(&[10_000, 10_600, 11_200, 11_800, 12_400, 13_000]), None);
     }
 }
