@@ -289,12 +289,14 @@ fn older_formats_are_read_and_replaced() {
         let stamp = node_state.state_file().stamp.unwrap();
         let born = node_state.directory().birth_stamp.unwrap();
         let (machine, mark) = (host::boot_id(), node_state.incarnation().nonce);
+        let actor = mark >> 32;
         assert_eq!(
             text,
             checksum::insert(&format!(
                 "kvorum-life 3\nboot 41\nstart {start}\nclean no\nwhole yes\n\
                      machine {machine}\nvnodes 256\nlanes 4\ncluster 0000000000c0ffee\n\
-                     marks {mark:016x}\nstamp {stamp}\nid {mark:x}\nborn {born}\nmount 0\n"
+                     marks {mark:016x}\nstamp {stamp}\nid {mark:x}\nborn {born}\nmount 0\n\
+                     actor {actor:x}\n"
             ))
         );
     }
