@@ -12,6 +12,23 @@ use super::settings::Settings;
 use super::tls::{ClientAuth, PeerEncryption};
 
 impl Settings {
+    /// An address at which clients on other machines need only what the user `default` asks for.
+    pub fn exposed_client_address(&self) -> Option<IpAddr> {
+        let needs_certificate = self.is_tls_only() && self.tls.auth_clients == ClientAuth::Required;
+        let is_guarded = self.is_protected() || needs_certificate;
+        self.bind.exposed().filter(|_| self.has_tcp_clients() && !is_guarded)
+    }
+
+    /// Whether a peer needs neither a secret nor a password.
+    pub fn admits_any_peer(&self) -> bool {
+        match &self.secret_also {
+            Some(also) if also.reveal().is_empty() => {
+                self.secret.is_none() || self.requirepass.is_none()
+            }
+            _ => self.secret.is_none() && self.requirepass.is_none(),
+        }
+    }
+
     /// Warnings about these settings, one log line each.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.without_effect.clone();
@@ -65,8 +82,9 @@ impl Settings {
                 }
             });
         }
-        let is_guarded = self.secret.is_some() && self.requirepass.is_some();
-        if !is_guarded && self.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty()) {
+        if self.admits_any_peer()
+            && self.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty())
+        {
             warnings.push(
                 "secret-also is empty: any host that can reach the peer port is accepted as \
                      a peer"
@@ -99,9 +117,8 @@ impl Settings {
             warnings
                 .push("accept-damage: vnodes that lost records are served as they are".to_owned());
         }
-        let needs_certificate = self.is_tls_only() && self.tls.auth_clients == ClientAuth::Required;
-        let has_login = self.requirepass.is_some() || self.acl.has_users() || needs_certificate;
-        if let Some(exposed) = exposed.filter(|_| !has_login) {
+        let has_login = self.requirepass.is_some() || self.acl.has_users();
+        if let Some(exposed) = self.exposed_client_address().filter(|_| !has_login) {
             warnings.push(format!(
                 "there is no password: any client that can reach {exposed}:{} has full access",
                 self.port

@@ -85,7 +85,8 @@ fn voters_lost(facts: &ClusterFacts) -> Option<Problem> {
     Some(problem.step(
         format!(
             "If {lost} will never return, make sure that none still runs, and continue without \
-             them. Writes that only they had are lost. The first command only shows the effect:"
+             them. Writes that only they had are lost. Save what is left first, with `kvorum backup \
+             FILE --allow-stale`. The first command only shows the effect:"
         ),
         ["", " --forever"].map(|flag| format!("kvorum cluster abandon {lost}{flag}")),
     ))
@@ -225,8 +226,9 @@ fn groups_lost(facts: &ClusterFacts, groups: &[(&GroupFacts, VoterCensus)]) -> P
         ));
     }
     problem.step(
-        "Make sure that no missing replica still runs. Then `kvorum cluster recover` continues \
-         from the newest reachable log. Acknowledged writes that this log lacks are lost:",
+        "Make sure that no missing replica still runs, and save what is left with `kvorum backup \
+         FILE --allow-stale`. Then `kvorum cluster recover` continues from the newest reachable log. \
+         Acknowledged writes that this log lacks are lost:",
         ["kvorum cluster recover".to_owned()],
     )
 }

@@ -24,6 +24,8 @@ pub struct ClusterFacts {
     pub voters: BTreeSet<NodeId>,
     /// The default keyspace's N, as configured.
     pub replication_factor: usize,
+    /// Whether the asked node has ever met another.
+    pub has_had_peers: bool,
     pub regions: Vec<RegionFacts>,
     pub keyspaces: Vec<KeyspaceFacts>,
     /// The `linear` groups of which the asked node knows no leader.

@@ -10,11 +10,13 @@
 //!  │ unproven expiries v │ v × damaged file s │ silent losses v │ v × set-aside file s
 //!  │ set-aside failures v │ v × superseded log s │ unlinked: v × u16
 //!  │ restored keys v │ unreadable keys v │ v × (database v │ unreadable key s)
-//!  │ damage in use u8 │ hours since the last scrub + 1 v
+//!  │ damage in use u8 │ hours since the last scrub + 1 v │ is low on space u8 │ log bytes v
+//!  │ page file bytes v │ release s │ client port is open u8 │ peer port is open u8
+//!  │ looks like a cluster u8 │ Redis's dump s
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields. 0.3.0 sends none of the last four lines.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last six lines.
 
 use std::collections::BTreeSet;
 
@@ -89,6 +91,15 @@ pub struct HealthReport {
     /// What its logs and its page files take of the disk.
     pub log_bytes: u64,
     pub page_file_bytes: u64,
+    /// Its version; `None` for 0.3.0.
+    pub release: Option<String>,
+    /// Whether other machines can use its client port, or its peer port, without any credentials.
+    pub is_client_port_open: bool,
+    pub is_peer_port_open: bool,
+    /// Whether it answers cluster clients although no other setting asks for that.
+    pub looks_like_cluster: bool,
+    /// The path of an RDB file that Redis has left in its directory.
+    pub redis_dump: Option<String>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -180,6 +191,11 @@ impl HealthReport {
         out.put_u8(self.is_low_on_space.into());
         out.put_varint(self.log_bytes);
         out.put_varint(self.page_file_bytes);
+        put_text(self.release.as_deref(), &mut out);
+        for flag in [self.is_client_port_open, self.is_peer_port_open, self.looks_like_cluster] {
+            out.put_u8(flag.into());
+        }
+        put_text(self.redis_dump.as_deref(), &mut out);
         out
     }
 
@@ -222,6 +238,11 @@ impl HealthReport {
             is_low_on_space: !at.is_empty() && at.u8()? != 0,
             log_bytes: if at.is_empty() { 0 } else { at.varint()? },
             page_file_bytes: if at.is_empty() { 0 } else { at.varint()? },
+            release: if at.is_empty() { None } else { decode_text(at)? },
+            is_client_port_open: !at.is_empty() && at.u8()? != 0,
+            is_peer_port_open: !at.is_empty() && at.u8()? != 0,
+            looks_like_cluster: !at.is_empty() && at.u8()? != 0,
+            redis_dump: if at.is_empty() { None } else { decode_text(at)? },
         })
     }
 }
@@ -334,6 +355,11 @@ mod tests {
             is_low_on_space: true,
             log_bytes: 9,
             page_file_bytes: 8,
+            release: Some("0.4.0".to_owned()),
+            is_client_port_open: true,
+            is_peer_port_open: false,
+            looks_like_cluster: true,
+            redis_dump: Some("/data/dump.rdb".to_owned()),
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };

@@ -27,6 +27,7 @@ pub mod problem;
 #[cfg(test)]
 mod tests;
 mod unasked_deletes;
+mod unsafe_setup;
 pub mod wording;
 
 use kvorum_base::shared_sort::SharedSort;
@@ -49,6 +50,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Problem> {
     problems.extend(unasked_deletes::problems(facts));
     problems.extend(directories::problems(facts));
     problems.extend(omissions::problems(facts));
+    problems.extend(unsafe_setup::problems(facts));
     problems.extend(outage::unexplained(facts, &problems));
     problems.shared_sort_by_key(|problem| (problem.severity, problem.kind));
     problems

@@ -235,3 +235,40 @@ fn problems_are_sorted_worst_first() {
     use ProblemKind::{Change, LogDamaged, PatternPrefix};
     assert_eq!(kinds(&facts), [LogDamaged, PatternPrefix, Change]);
 }
+
+#[test]
+fn fewer_members_than_n_are_a_warning_once_there_were_peers() {
+    let severities = |facts: &ClusterFacts| {
+        Vec::from_iter(diagnose(facts).iter().map(|problem| (problem.kind, problem.severity)))
+    };
+    let mut facts = ClusterFacts { voters: nodes(&[1]), ..cluster("default") };
+    assert_eq!(severities(&facts), [(ProblemKind::FewCopies, Severity::Info)]);
+    facts.has_had_peers = true;
+    assert_eq!(severities(&facts), [(ProblemKind::FewCopies, Severity::Warning)]);
+    facts.replication_factor = 1;
+    assert_eq!(severities(&facts), []);
+    let mut facts = three();
+    facts.members[0].member.weight = 0;
+    assert_eq!(diagnose(&facts)[0].summary, "Each key has 2 copies, although N is 3.");
+}
+
+#[test]
+fn unsafe_settings_name_their_members() {
+    let mut facts = three();
+    (report(&mut facts, 1).is_client_port_open, report(&mut facts, 3).is_client_port_open) =
+        (true, true);
+    report(&mut facts, 2).is_peer_port_open = true;
+    report(&mut facts, 2).redis_dump = Some("/a b/dump.rdb".to_owned());
+    report(&mut facts, 3).release = Some("0.4.0".to_owned());
+    report(&mut facts, 3).looks_like_cluster = true;
+    let expected = [
+        "n1 n3 accept clients from other machines without a password.",
+        "n2 accepts any machine as a peer.",
+        "Redis's '/a b/dump.rdb' on n2 is outdated.",
+        "The members run different releases: 0.3.0 on n1 n2, 0.4.0 on n3.",
+    ];
+    assert_eq!(Vec::from_iter(diagnose(&facts).into_iter().map(|it| it.summary)), expected);
+    facts.members.drain(..2);
+    (facts.voters, facts.replication_factor) = (nodes(&[3]), 1);
+    assert_eq!(kinds(&facts), [ProblemKind::OpenPort, ProblemKind::LooksLikeCluster]);
+}

@@ -55,7 +55,7 @@ impl<'a> HealthProbe<'a> {
         HealthProbe { node, topology: node.cluster.topology() }
     }
 
-    /// This node's report, without its certificate. It takes the locks of vnodes, and reads from
+    /// This node's report, without what follows from its settings. It takes the locks of vnodes, and reads from
     /// the disk unless that has stalled.
     pub fn report(&self) -> HealthReport {
         let Node { cluster, engine, repair, linear, .. } = self.node;
@@ -101,7 +101,7 @@ impl<'a> HealthProbe<'a> {
             maxdisk: limits.disk,
             are_hints_nearly_full: self.node.metrics.hints_bytes.value() > hints_max,
             tombstones: repair.gc.tombstone_backlog().map(|backlog| backlog.to_string()),
-            certificate_days: None,
+            release: Some(env!("CARGO_PKG_VERSION").to_owned()),
             log_error: engine.attached().iter().chain([engine]).find_map(|one| one.log_error()),
             is_low_on_space: cluster.routes.is_low_on_space(cluster.routes.me()),
             log_bytes: files.log_bytes,
@@ -118,6 +118,7 @@ impl<'a> HealthProbe<'a> {
             superseded_logs: if can_read { self.superseded_logs() } else { Vec::new() },
             unlinked: unlinked.map(|peer| cluster.routes.node(peer)).collect(),
             incomplete_keys: incomplete.map(|(database, name)| (database, name.to_vec())).collect(),
+            ..HealthReport::default()
         }
     }
 
@@ -271,6 +272,7 @@ impl<'a> HealthProbe<'a> {
             foreign: node.cluster.histories.foreign_nodes(),
             voters: view.as_ref().map(|view| view.voters.clone()).unwrap_or_default(),
             replication_factor: document.map_or(topology.contract(), |it| it.contract).n(),
+            has_had_peers: node.engine.node_state.has_known_peers(),
             regions: regions
                 .map(|one| RegionFacts { name: one.name, lag_ms: one.lag_ms })
                 .collect(),

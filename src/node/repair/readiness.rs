@@ -42,7 +42,9 @@ impl RepairService {
             let others = self.cluster.peers().map(|peer| self.cluster.routes.node(peer)).collect();
             let why = self.replication.describe_unlinked(&others);
             return Some(format!(
-                "has met none of the other members since its data directory was created{why}"
+                "has met none of the other members since its data directory was created{why}; if \
+                 they already run without it, it needs an empty data directory, and --join \
+                 instead of its own entry in --members"
             ));
         }
         if self.cluster.config_check.is_removed() {

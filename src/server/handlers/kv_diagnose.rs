@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::id::NodeId;
+use kvorum_config::settings::Settings;
 use kvorum_diagnosis::diagnose;
 use kvorum_diagnosis::health_report::HealthReport;
 use kvorum_diagnosis::problem::Problem;
@@ -18,7 +19,9 @@ use kvorum_node::health::HealthProbe;
 use kvorum_resp::decode::decode;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::value::{self, RespValue};
+use kvorum_ring::layout::Layout;
 use kvorum_runtime::task::spawn;
+use kvorum_storage::log::disk::local_disk;
 
 use super::stall_responder::try_report;
 use crate::Server;
@@ -73,8 +76,27 @@ pub(super) async fn write_report(server: Arc<Server>) -> Vec<u8> {
 
 fn own_report(server: &Server) -> HealthReport {
     let days = server.tls.as_ref().map(|tls| (tls.expires_in_s() / DAY_S).max(0));
-    let certificate_days = days.and_then(|days| days.try_into().ok());
-    HealthReport { certificate_days, ..HealthProbe::new(&server.node).report() }
+    let (settings, report) = (server.settings(), HealthProbe::new(&server.node).report());
+    let has_password = !server.node.access.table().is_default_nopass();
+    HealthReport {
+        certificate_days: days.and_then(|days| days.try_into().ok()),
+        is_client_port_open: !has_password && settings.exposed_client_address().is_some(),
+        is_peer_port_open: server.is_peer_port_open && settings.admits_any_peer(),
+        looks_like_cluster: settings.cluster_enabled
+            && settings.layout != Layout::Spread
+            && !settings.cluster_redirects,
+        // A node that is not ready may be loading the file, or have a disk that does not answer.
+        redis_dump: report.unready.is_none().then(|| redis_dump(&settings)).flatten(),
+        ..report
+    }
+}
+
+/// The path of the RDB file that Redis has written where this node runs, if there is one.
+fn redis_dump(settings: &Settings) -> Option<String> {
+    let files = &settings.redis_files;
+    let mut paths =
+        files.dir.iter().chain([&settings.data_dir]).map(|it| it.join(&files.dbfilename));
+    Some(paths.find(|path| local_disk().exists(path))?.display().to_string())
 }
 
 fn read_report(bytes: &[u8]) -> Option<(NodeId, HealthReport)> {

@@ -172,13 +172,15 @@ impl Drill {
     }
 }
 
-/// The machine that runs the tests may be short of space or memory.
+/// The machine that runs the tests may be short of space or memory, and some drills have or leave one
+/// node.
 fn is_solved(status: &str) -> bool {
     let is_problem =
         |line: &&str| ["CRITICAL: ", "WARNING: ", "INFO: "].iter().any(|it| line.starts_with(it));
+    let tolerated = [" is nearly ", "has one copy", "tells clients that it is a Redis Cluster"];
     let mut problems = status.lines().filter(is_problem).peekable();
     (problems.peek().is_some() || status.ends_with("\nno problems\n"))
-        && problems.all(|line| line.contains(" is nearly "))
+        && problems.all(|line| tolerated.iter().any(|it| line.contains(it)))
 }
 
 fn options(nodes: usize) -> Options {
@@ -257,6 +259,7 @@ fn survivor_of_the_voters_continues_alone() {
     assert!(effect.contains("falls from N=3 R=1 W=2 to N=1 R=1 W=1"), "{effect}");
     drill.follow_only(&["kvorum cluster"]);
     drill.assert_done(&["abandon n1 n2 --port", "abandon n1 n2 --forever"]);
+    drill.await_symptom(&["WARNING: Each key has one copy, although N is 3."]);
     drill.assert_complete(&[""]);
 }
 
