@@ -23,6 +23,7 @@ PATH=$PATH:/usr/sbin have ip iproute2
 PATH=$PATH:/usr/sbin have haproxy haproxy
 have python3 python3
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+/usr/bin/python3 -c 'import redis' 2>/dev/null || missing+=(python3-redis)
 apt_install "${missing[@]}"
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")

@@ -13,6 +13,7 @@ use kvorum_transfer::backup::create::{back_up_with_retries, confirm};
 use kvorum_transfer::report::TransferReport;
 
 use super::client::node_args;
+use super::confirmation::{prompt, yes_arg};
 use super::output_file::{remove_leftovers, write_to};
 use super::progress::{ConsoleProgress, discover_cluster};
 
@@ -54,6 +55,7 @@ pub(super) fn backup_command() -> Command {
                 .conflicts_with("keep")
                 .help("As --allow-stale, and leave out the keys whose replicas are all lost"),
         )
+        .arg(yes_arg())
         .args(node_args("The host of any node"))
 }
 
@@ -85,6 +87,11 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let name = format!("{NAME_START}{}{NAME_END}", time.replace(['-', ':'], ""));
     let path = if is_dir { given.join(&name) } else { given.clone() };
+    // After an accident, `backup` is easily typed for `restore`.
+    let question = format!("Replace {} by a new backup?", path.display());
+    if path != Path::new("-") && path.is_file() && !prompt(flags)(&question) {
+        return Err(io::Error::other("cancelled, nothing was done"));
+    }
     let cluster = discover_cluster(flags, "kvorum-backup")?;
     if is_dir {
         // First, because the volume may have room for only one more backup.

@@ -9,7 +9,7 @@ use kvorum_runtime::host::{confirm, print_error};
 
 /// The flag `--yes`.
 pub(super) fn yes_arg() -> Arg {
-    let help = "After a warning, continue without asking; only a terminal is asked";
+    let help = "Continue without asking; only a terminal is asked";
     Arg::new("yes").long("yes").action(ArgAction::SetTrue).help(help)
 }
 

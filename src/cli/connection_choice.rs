@@ -1,6 +1,7 @@
 //! Chooses how a tool connects and logs in, from flags, variables and the node's settings file.
 //!
-//! A flag overrides its `KVORUM_CLI_*` variable, which overrides the node's file of `--config`.
+//! A flag overrides its `KVORUM_CLI_*` variable, which overrides the node's settings file. The flag
+//! `--config` names a node, so no variable overrides that one's address.
 
 use std::sync::OnceLock;
 
@@ -113,11 +114,13 @@ pub(super) fn configure(subcommand: &str, flags: &ArgMatches) -> Result<(), Stri
         (choice.host, choice.port) = (Some(host), Some(port));
         of_file = password.filter(|_| choice.user.as_ref().is_none_or(|user| user == "default"));
     }
-    if let Some(text) = read_cli_variable("port") {
+    let address_variable =
+        |name| read_cli_variable(name).filter(|_| given::<String>(flags, "config").is_none());
+    if let Some(text) = address_variable("port") {
         choice.port = Some(parse::port(&text).map_err(|why| invalid("port", why))?);
     }
     if let Some(text) =
-        read_cli_variable("host").filter(|_| given::<String>(flags, "host").is_none())
+        address_variable("host").filter(|_| given::<String>(flags, "host").is_none())
     {
         let (host, port) = split_host(&text).map_err(|why| invalid("host", why))?;
         (choice.host, choice.port) = (Some(host.to_owned()), port.or(choice.port));

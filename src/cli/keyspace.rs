@@ -115,6 +115,7 @@ fn run(what: &str, flags: &ArgMatches) -> io::Result<String> {
         "create" => {
             let mut warnings = Vec::from_iter(keyspace_advice::of_pattern(prefix));
             warnings.extend(keyspace_advice::of_creation(address, prefix, options));
+            warnings.extend(keyspace_advice::of_separation(address, prefix, options));
             warn_and_confirm(flags, &warnings)?;
         }
         "drop" => warn_and_confirm(flags, keyspace_advice::of_drop(address, prefix).as_slice())?,

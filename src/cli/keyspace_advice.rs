@@ -117,6 +117,26 @@ pub(super) fn of_creation(
     is_weaker.then(|| format!("keys with prefix {prefix:?} will have {new} instead of {old}"))
 }
 
+/// A warning if `options` give the keys with `prefix` replicas of their own, so that requests which
+/// combine them with other keys no longer work.
+pub(super) fn of_separation(
+    address: NodeAddress<'_>,
+    prefix: &str,
+    options: &[&str],
+) -> Option<String> {
+    let mut all = ListedKeyspace::fetch(address).into_iter();
+    let outer = all.rfind(|one| prefix.as_bytes().starts_with(one.prefix()))?;
+    let is_linear = option_value(options, "level")?.eq_ignore_ascii_case("linear");
+    (is_linear && outer.bytes("layout") == b"together").then(|| {
+        format!(
+            "a request that combines keys with prefix {prefix:?} and other keys will answer \
+             -CROSSSLOT, as the scripts of some lock libraries do. Every script or transaction \
+             with SCAN, KEYS or DBSIZE will fail, whatever its keys. A cluster that is started \
+             with --level linear has neither limit"
+        )
+    })
+}
+
 /// A warning if the keyspace that was just created has a lower N than `options` ask for.
 pub(super) fn of_capping(
     address: NodeAddress<'_>,

@@ -40,6 +40,7 @@ mod restart;
 mod restore;
 mod scrub;
 pub mod serve;
+mod setup;
 mod status;
 mod stop_signals;
 mod systemd;
@@ -93,6 +94,7 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
         },
         Some(("cluster", flags)) => cluster::run_cluster(flags),
         Some(("dev", flags)) => dev::run_dev(flags),
+        Some(("setup", flags)) => setup::run_setup(flags),
         Some(("health", flags)) => health::run_health(flags),
         Some(("status", flags)) => status::run_status(flags),
         Some(("keyspace", flags)) => keyspace::run_keyspace(flags),
@@ -117,6 +119,7 @@ pub fn command() -> Command {
         .arg_required_else_help(true)
         .subcommand(server_command())
         .subcommand(dev::dev_command())
+        .subcommand(setup::setup_command())
         .subcommand(cluster::cluster_command())
         .subcommand(health::health_command())
         .subcommand(status::status_command())

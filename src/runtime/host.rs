@@ -119,17 +119,30 @@ pub fn print_error(line: impl Display) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Asks a question on the terminal, and returns whether the answer is yes. A process with any
-/// redirected stream is part of a script: it is not asked, and goes on.
+/// A process with any redirected stream is part of a script.
+fn is_interactive() -> bool {
+    if_simulated!(false);
+    io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks a question on the terminal, and returns the answer without surrounding space. `None` in a
+/// script, or at the end of the input.
+pub fn ask(question: &str) -> Option<String> {
+    let mut answer = is_interactive().then(String::new)?;
+    let _ = write!(io::stderr(), "{question} ");
+    let len = io::stdin().read_line(&mut answer).ok()?;
+    (len > 0).then(|| answer.trim().to_owned())
+}
+
+/// Whether the answer to a question on the terminal is yes. A script is not asked, and says no.
+pub fn ask_yes_no(question: &str) -> bool {
+    let answer = ask(&format!("{question} [y/N]")).unwrap_or_default();
+    ["y", "yes"].iter().any(|yes| answer.eq_ignore_ascii_case(yes))
+}
+
+/// The same, but a script goes on.
 pub fn confirm(question: &str) -> bool {
-    if_simulated!(true);
-    if !(io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()) {
-        return true;
-    }
-    let _ = write!(io::stderr(), "{question} [y/N] ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).is_ok()
-        && ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes))
+    !is_interactive() || ask_yes_no(question)
 }
 
 /// Handlers for Ctrl-C and SIGTERM. Once they are installed, neither signal ends the process by

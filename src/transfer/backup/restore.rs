@@ -30,7 +30,7 @@ use super::marker::RestoreMarker;
 use super::reader::BackupReader;
 
 const NOT_EMPTY: &str = "the cluster has data; restore into an empty one, or bring back some keys \
-                         with --prefix";
+                         with --prefix; --prefix '' brings back all that are missing";
 
 /// What a restore brings back.
 #[derive(Debug, Default)]

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Makes the machines 10.0.0.1 to 10.0.0.3, each with its own network, /etc and /var/lib, and runs the
-# scripts of the working directory: on the workstation, which is this namespace, or on each machine.
+# scripts of the working directory and the steps that `kvorum setup` prints: on the workstation, which
+# is this namespace, or on the machines.
 # setup.rs starts it in new namespaces. PROGRAM is the binary, and PACKAGE has the package's files.
 #
 # The functions stand in for what needs a whole system. They use the package's settings and unit.
@@ -13,22 +14,32 @@ sudo() { "$@"; }
 scp() { cp -r "$2" "$TOP/home-${3%%:*}/${3#*:}"; }
 kvorum() { "$PROGRAM" "$@"; }
 
-apt() {
-  mkdir /etc/kvorum /var/lib/kvorum
-  install -m 640 "$PACKAGE/kvorum.toml" /etc/kvorum
+install_package() {
+  mkdir /etc/kvorum /var/lib/kvorum /var/lib/kvorum-backups
+  install -m 640 "$PACKAGE/kvorum.toml" "$PACKAGE/backup.env" /etc/kvorum
 }
 
 systemctl() {
-  local words pid
+  local unit=${*: -1} arguments words pid
+  [[ $unit != *.timer ]] || { [ -f "$PACKAGE/$unit" ]; return; }
+  arguments=$(sed -n 's|^ExecStart=/usr/bin/kvorum ||p' "$PACKAGE/$unit.service")
+  if [ "$unit" = kvorum-backup ]; then
+    eval "$(sed -n 's/^\([A-Z_]*\)=\(.*\)/\1="\2"/p' /etc/kvorum/backup.env)"
+    eval "env -i \"\$PROGRAM\" $arguments"
+    return
+  fi
   if [ "$1" = restart ]; then
-    pid=$(cat /var/lib/pid)
+    pid=$(cat "$TOP/$HOST.node-pid")
     kill "$pid"
     while kill -0 "$pid" 2>/dev/null; do sleep 0.1; done
   fi
-  read -ra words < <(sed -n 's|^ExecStart=/usr/bin/kvorum ||p' "$PACKAGE/kvorum.service")
+  read -ra words <<<"$arguments"
   (cd /var/lib/kvorum && exec env -i "$PROGRAM" "${words[@]}") >>"$TOP/$HOST.log" 2>&1 &
-  echo $! >/var/lib/pid
+  echo $! >"$TOP/$HOST.node-pid"
 }
+
+# The indented lines of a printed step.
+step() { sed -n "/^$1\. /,/^[^ ]/s/^    //p" "$TOP/printed"; }
 
 # Gives this mount namespace an empty /var/lib, and an /etc in which the user is the group kvorum.
 make_private() {
@@ -41,12 +52,12 @@ make_private() {
   echo kvorum:x:0: >/etc/group
 }
 
-export -f sudo scp kvorum apt systemctl make_private
+export -f sudo scp kvorum install_package systemctl make_private
 
-# on HOST COMMANDS
+# on HOST COMMANDS. A machine does not have the workstation's variables.
 on() {
   HOST=$1 nsenter --target "$(cat "$TOP/$1.pid")" --net --mount \
-    bash -euo pipefail -c "cd '$TOP/home-$1'; $2"
+    bash -euo pipefail -c "unset ${!KVORUM_CLI_*}; cd '$TOP/home-$1'; $2"
 }
 
 ip link add lan type bridge
@@ -63,7 +74,19 @@ done
 
 mkdir workstation
 cd workstation
-bash -euxo pipefail ../certificates
-for host in "${hosts[@]}"; do on "$host" 'set -x; source ../node'; done
-bash -euxo pipefail ../users
-on 10.0.0.2 'set -x; source ../restart'
+# The trace must not mix with errors that a check captures.
+exec {BASH_XTRACEFD}>&2
+set -x
+eval "$(cat ../setup)" >../printed
+eval "$(step 1)"
+for host in "${hosts[@]}"; do on "$host" "install_package; $(step 2)"; done
+on 10.0.0.1 "$(step 3)"
+eval "$(step 4)"
+{ step 5; cat ../failover; } | /usr/bin/python3
+on "$(cat killed)" 'systemctl start kvorum'
+for host in "${hosts[@]}"; do
+  until kvorum health --ready -h "$host"; do sleep 0.1; done
+done
+on 10.0.0.1 'systemctl start kvorum-backup'
+eval "$(cat ../more)"
+on 10.0.0.2 'source ../restart'

@@ -65,7 +65,11 @@ fn scheduled_backups_run_their_commands() {
     };
     let service = after("kvorum-backup.service", "ExecStart=/usr/bin/kvorum ")
         .replace("${BACKUP_KEEP}", &after("backup.env", "BACKUP_KEEP="))
-        .replace("$BACKUP_FLAGS", &after("backup.env", "BACKUP_FLAGS="));
+        .replace("$BACKUP_FLAGS", &after("backup.env", "BACKUP_FLAGS="))
+        .replace(
+            "/etc/kvorum/kvorum.toml",
+            &format!("{}/scripts/package/kvorum.toml", env!("CARGO_MANIFEST_DIR")),
+        );
     let job = after("kubernetes-backup.yaml", "args: [").replace("--host kvorum", "");
     for line in [service, job] {
         let mut args: Vec<&str> = line.split_whitespace().collect();

@@ -1,5 +1,6 @@
-//! Runs the commands of `docs/setup.md` on three machines and a workstation, which `machines.sh`
-//! makes of namespaces. Then those of `docs/security.md` that fit that cluster.
+//! Runs `kvorum setup` and the commands that it prints on three machines and a workstation, which
+//! `machines.sh` makes of namespaces. Then those of `docs/setup.md` and `docs/security.md` that fit
+//! that cluster.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -10,17 +11,37 @@ use crate::support::permits;
 const SETUP: &str = include_str!("../../../docs/setup.md");
 const SECURITY: &str = include_str!("../../../docs/security.md");
 
-/// What must hold on the workstation, with the variables that the page has set there.
-const CHECKS: &str = r#"
+/// Follows the printed lines that define `client`. It kills the node that has taken a write.
+const FAILOVER: &str = r#"
+import os, signal, time
+import redis
+client.set("shop:greeting", "hello")
+if isinstance(client, redis.cluster.RedisCluster):
+    host = client.get_node_from_key("shop:greeting").host
+else:
+    host = client.connection_pool.get_master_address()[0]
+os.kill(int(open(f"../{host}.node-pid").read()), signal.SIGKILL)
+open("killed", "w").write(host)
+while True:
+    try:
+        client.append("shop:greeting", "!")
+        break
+    except (redis.RedisError, redis.exceptions.RedisClusterException):
+        time.sleep(0.1)
+assert client.get("shop:greeting").startswith(b"hello!")
+"#;
+
+/// What must hold on the workstation of a cluster with TLS, once the user `shop` exists.
+const TLS_CHECKS: &str = r#"
+cli() { command redis-cli --tls --cacert kvorum-setup/ca.crt "$@"; }
 for host in 10.0.0.1 10.0.0.2 10.0.0.3; do
-  until kvorum health --ready -h $host; do sleep 0.1; done
-  [ "$(admin -h $host config get peer-encryption | tail -1)" = require ]
+  [ "$(REDISCLI_AUTH=$KVORUM_CLI_PASSWORD cli -h $host config get peer-encryption | tail -1)" = require ]
   [[ $(redis-cli -h $host ping 2>&1) == *"requires TLS"* ]]
-  [[ $(redis-cli -h $host --tls --cacert ca.crt ping 2>&1) == NOAUTH* ]]
+  [[ $(cli -h $host ping 2>&1) == NOAUTH* ]]
 done
-[ "$(admin -h 10.0.0.3 get shop:greeting)" = hello ]
-[[ $(admin -h 10.0.0.2 acl list | grep 'user default') == *" off "* ]]
-kvorum backup shop.backup
+[[ $(REDISCLI_AUTH=$(cat shop.password) cli -h 10.0.0.3 --user shop get shop:greeting) == hello!* ]]
+[[ $(REDISCLI_AUTH=$(cat shop.password) cli -h 10.0.0.3 --user shop sentinel masters) == name* ]]
+redis-cli() { REDISCLI_AUTH=$KVORUM_CLI_PASSWORD cli -e -h 10.0.0.1 "$@"; }
 "#;
 
 /// The shell blocks of a text.
@@ -28,30 +49,20 @@ fn blocks(text: &str) -> String {
     text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 
-fn section<'a>(page: &'a str, title: &str) -> &'a str {
-    page.split("\n## ").find(|section| section.starts_with(title)).expect(title)
+fn commands_of(page: &str, title: &str) -> String {
+    let commands = blocks(page.split("\n## ").find(|it| it.starts_with(title)).expect(title));
+    assert!(!commands.is_empty(), "{title}");
+    commands
 }
 
-#[test]
-fn setup_page_leads_from_nothing_to_three_secured_nodes() {
+/// Runs `setup` and what it prints, a failover and a backup. Then `workstation` there, and the
+/// page's restart on a node.
+fn deploy(setup: &str, workstation: &str) {
     let (_permit, dir) = (permits::shared(3), tempfile::tempdir().unwrap());
-    let admin = r#"admin() {
-      redis-cli --tls --cacert ca.crt --user admin --pass "$KVORUM_CLI_PASSWORD" --no-auth-warning "$@"
-    }"#;
-    let users = format!("{admin}\n{}{CHECKS}", blocks(section(SETUP, "3.")));
-    // That page assumes redis-cli's defaults, and a new administrator's password.
-    let security = format!(
-        "redis-cli() {{ command redis-cli -e -h 10.0.0.1 --tls --cacert ca.crt --user admin \
-         --pass \"$KVORUM_CLI_PASSWORD\" \"$@\"; }}\n{}kvorum status\n",
-        blocks(section(SECURITY, "Users"))
-    );
-    for (name, script) in [
-        ("certificates", blocks(section(SETUP, "1."))),
-        ("node", blocks(section(SETUP, "2."))),
-        ("users", users + &security),
-        ("restart", blocks(section(SETUP, "Tools"))),
-    ] {
-        assert!(script.lines().count() > 1, "{name}");
+    let restart = commands_of(SETUP, "Tools");
+    let scripts =
+        [("setup", setup), ("failover", FAILOVER), ("more", workstation), ("restart", &restart)];
+    for (name, script) in scripts {
         fs::write(dir.path().join(name), script).unwrap();
     }
     let root = env!("CARGO_MANIFEST_DIR");
@@ -67,7 +78,27 @@ fn setup_page_leads_from_nothing_to_three_secured_nodes() {
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(
         output.status.success() && printed.contains("backed up 1 key"),
-        "the page fails, or this system allows no user, mount, PID and network namespaces (in a \
+        "the commands fail, or this system allows no user, mount, PID and network namespaces (in a \
          container: --cap-add SYS_ADMIN or --security-opt seccomp=unconfined):\n{printed}"
     );
+}
+
+#[test]
+fn setup_page_leads_from_nothing_to_three_secured_nodes() {
+    let workstation = [
+        &commands_of(SETUP, "4."),
+        TLS_CHECKS,
+        &commands_of(SECURITY, "Users"),
+        "kvorum status\n",
+        &commands_of(SETUP, "Make a certificate"),
+        // The restart of that node then uses it.
+        "cp node.crt node.key ../home-10.0.0.2 && on 10.0.0.2 'cp node.* /etc/kvorum'\n",
+    ];
+    deploy(&commands_of(SETUP, "2."), &workstation.concat());
+}
+
+#[test]
+fn sharded_setup_without_tls_serves_a_cluster_client() {
+    let check = "[[ $(kvorum status) == *'layout spread'* ]]";
+    deploy("kvorum setup --for sharded 10.0.0.1 10.0.0.2 10.0.0.3", check);
 }
