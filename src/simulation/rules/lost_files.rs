@@ -148,7 +148,7 @@ fn missing_linear_log_is_reported() {
 #[test]
 fn directory_that_an_earlier_release_ran_last_is_taken_as_found() {
     simulate(|| {
-        let cluster = &mut start(1, (1, 1, 1), "");
+        let cluster = &mut start(1, (1, 1, 1), "--cluster-enabled no");
         stop(cluster, 1, true);
         cluster.restart(1);
         run(cluster, 1, "SET key kept");
