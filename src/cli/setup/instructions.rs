@@ -41,10 +41,10 @@ pub(super) fn instructions(deployment: &Deployment, dir: &Path) -> String {
 
     sudo systemctl enable --now kvorum-backup.timer
 
-4. Here, wait for the cluster, and look at it:
+4. Here, wait for all nodes, and look at them:
 
     export KVORUM_CLI_HOST={address} KVORUM_CLI_PASSWORD=$(cat {password}){authority}
-    until kvorum health --ready; do sleep 1; done
+    until kvorum health --ready && kvorum status >/dev/null; do sleep 1; done
     kvorum status
 
 5. Connect clients so that they follow a failover. With redis-py:
