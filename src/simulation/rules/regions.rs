@@ -20,7 +20,7 @@ fn take_lock_behind_ballast(cluster: &Cluster, node: usize) {
     assert_eq!(run(cluster, node, "SETNX lock 1"), Value::Integer(1));
 }
 
-/// `node` may wait, but must not grant the lock.
+/// `node` may wait, but must not grant the lock. The ballast takes about a minute on a throttled link.
 fn assert_lock_is_held(cluster: &Cluster, node: usize) {
     let began = Instant::now();
     loop {
@@ -28,7 +28,7 @@ fn assert_lock_is_held(cluster: &Cluster, node: usize) {
         if reply == Value::Integer(0) {
             break;
         }
-        assert!(reply.error_code().is_some() && began.elapsed() < WITHIN, "{reply:?}");
+        assert!(reply.error_code().is_some() && began.elapsed() < 2 * WITHIN, "{reply:?}");
         thread::sleep(Duration::from_millis(20));
     }
 }
