@@ -8,6 +8,7 @@ from bench.options import Options
 from bench.subjects import (
     builtin,
     cache,
+    checkpoints,
     documents,
     etcd,
     failover,
@@ -85,6 +86,7 @@ SUBJECTS = {
     "large": Subject(large.paging, ""),
     "keys": Subject(keys.beside_kvrocks, "kvrocks"),
     "keys-three": Subject(keys.three_nodes, ""),
+    "checkpoints": Subject(checkpoints.run, "", is_documented=False),
     "tiers": Subject(tiers.run, "redis storage_load", is_documented=False),
     "writes": Subject(log.writes, "redis redis-benchmark", hidden_in_docs=[PER_SECOND]),
     "compaction": Subject(log.compaction, "storage_load"),
