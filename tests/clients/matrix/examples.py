@@ -115,7 +115,7 @@ def check_move_to_linear(cluster: Cluster) -> None:
     db.set("stock:apple", 5, ex=86_400)
     db.rpush("stock:to order", "pear", "plum")
     db.set("other", 1)
-    [recipe] = [block for block in code_blocks("operations.md", "sh") if "--prefix" in block]
+    [recipe] = [block for block in code_blocks("keyspaces.md", "sh") if "--prefix" in block]
     run_shell(cluster, recipe)
     await_keyspaces(cluster, "stock:")
     expect("a group", "'prefix': 'stock:'" in str(db.info("linear")), True)
