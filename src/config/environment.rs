@@ -27,6 +27,9 @@ pub const LOG_COLOR: &str = "KVORUM_LOG_COLOR";
 /// The [changes](crate::runtime_changes) that a node passes on when it restarts itself.
 pub const RUNTIME_CHANGES: &str = "KVORUM_RUNTIME_CHANGES";
 
+/// The systemd unit that runs this node, which sets it. The status then advises `systemctl`.
+pub const SYSTEMD_UNIT: &str = "KVORUM_SYSTEMD_UNIT";
+
 /// The login of the command-line tools. A node that is started in the same shell ignores both.
 pub const CLI_USER: &str = "KVORUM_CLI_USER";
 /// The password of [`CLI_USER`].
@@ -36,8 +39,15 @@ pub const CLI_PASSWORD: &str = "KVORUM_CLI_PASSWORD";
 const CLI_FLAGS: [&str; 8] = ["config", "host", "port", "tls", "cacert", "cert", "key", "sni"];
 
 /// Known variables that are not settings. The last is used by the project's scripts.
-const NON_SETTINGS: [&str; 6] =
-    [STOP_WITH_STDIN, LOG_COLOR, RUNTIME_CHANGES, CLI_USER, CLI_PASSWORD, "KVORUM_BIN"];
+const NON_SETTINGS: [&str; 7] = [
+    STOP_WITH_STDIN,
+    LOG_COLOR,
+    RUNTIME_CHANGES,
+    SYSTEMD_UNIT,
+    CLI_USER,
+    CLI_PASSWORD,
+    "KVORUM_BIN",
+];
 
 const PREFIX: &str = "KVORUM_";
 

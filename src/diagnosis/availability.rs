@@ -236,9 +236,12 @@ fn groups_lost(facts: &ClusterFacts, groups: &[(&GroupFacts, VoterCensus)]) -> P
 fn joiners_down(facts: &ClusterFacts, nodes: &BTreeSet<NodeId>) -> Problem {
     let summary =
         format!("The running change waits: the new {} unreachable.", subject(nodes, "is", "are"));
-    let start = nodes.iter().map(|node| facts.start_command(*node));
-    let problem = Problem::new(ProblemKind::JoinerDown, Severity::Warning, summary)
-        .step("Start the node on its machine, with an empty data directory:", start);
+    let start = "Start the node on its machine, with an empty data directory:";
+    let problem = Problem::new(ProblemKind::JoinerDown, Severity::Warning, summary).start_step(
+        facts,
+        start,
+        &Vec::from_iter(nodes.iter().copied()),
+    );
     match has_voter_majority(facts) {
         true => problem.step("Or roll the change back:", ["kvorum cluster abort".to_owned()]),
         false => problem,
@@ -305,7 +308,7 @@ fn members_down(facts: &ClusterFacts, nodes: &BTreeSet<NodeId>) -> Problem {
         }
         false => " Writes that no other replica has are lost.",
     };
-    problem = problem.step(START_AGAIN, nodes.iter().map(|node| facts.start_command(*node)));
+    problem = problem.start_step(facts, START_AGAIN, &Vec::from_iter(nodes.iter().copied()));
     if !can_commit(facts) {
         return problem;
     }

@@ -48,10 +48,11 @@ fn foreign_directory(facts: &ClusterFacts, node: NodeId) -> Problem {
         .effect(format!("{node} stays apart, and changes nothing on the others."))
         .stopping(outages_without(facts, &[node].into()))
         .advice("If the other nodes run without their volumes, start them on those.")
-        .step(
+        .start_step(
+            facts,
             "If the directory is of another cluster or of a clone, stop the node, and start it on \
              its own or an empty one:",
-            [facts.start_command(node)],
+            &[node],
         )
         .step(
             "Or merge the two for good. Newer values replace older ones, and the users and \

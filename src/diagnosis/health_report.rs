@@ -12,7 +12,7 @@
 //!  │ restored keys v │ unreadable keys v │ v × (database v │ unreadable key s)
 //!  │ damage in use u8 │ hours since the last scrub + 1 v │ is low on space u8 │ log bytes v
 //!  │ page file bytes v │ release s │ client port is open u8 │ peer port is open u8
-//!  │ looks like a cluster u8 │ Redis's dump s
+//!  │ looks like a cluster u8 │ Redis's dump s │ systemd unit s
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -100,6 +100,8 @@ pub struct HealthReport {
     pub looks_like_cluster: bool,
     /// The path of an RDB file that Redis has left in its directory.
     pub redis_dump: Option<String>,
+    /// The systemd unit that runs it.
+    pub systemd_unit: Option<String>,
 }
 
 /// Vnodes of a keyspace for which the member, as their coordinator or leader, rejects writes.
@@ -196,6 +198,7 @@ impl HealthReport {
             out.put_u8(flag.into());
         }
         put_text(self.redis_dump.as_deref(), &mut out);
+        put_text(self.systemd_unit.as_deref(), &mut out);
         out
     }
 
@@ -243,6 +246,7 @@ impl HealthReport {
             is_peer_port_open: !at.is_empty() && at.u8()? != 0,
             looks_like_cluster: !at.is_empty() && at.u8()? != 0,
             redis_dump: if at.is_empty() { None } else { decode_text(at)? },
+            systemd_unit: if at.is_empty() { None } else { decode_text(at)? },
         })
     }
 }
@@ -360,6 +364,7 @@ mod tests {
             is_peer_port_open: false,
             looks_like_cluster: true,
             redis_dump: Some("/data/dump.rdb".to_owned()),
+            systemd_unit: Some("kvorum".to_owned()),
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),
         };

@@ -24,6 +24,7 @@ mod node_health;
 mod omissions;
 mod outage;
 pub mod problem;
+mod start_step;
 #[cfg(test)]
 mod tests;
 mod unasked_deletes;

@@ -85,9 +85,10 @@ impl NodeHealth<'_> {
             .without_its_replicas(problem)
             .advice("Check its volume. The node returns by itself when the disk answers.");
         match self.member.presence == Presence::HeartbeatsOnly && self.is_replaceable(&problem) {
-            true => problem.step(
+            true => problem.start_step(
+                self.facts,
                 "Or stop the node, replace the disk, and start it with an empty data directory:",
-                [self.facts.start_command(node)],
+                &[node],
             ),
             false => problem,
         }
@@ -132,10 +133,11 @@ impl NodeHealth<'_> {
         let members = &self.facts.members;
         let is_the_only = members.iter().all(|it| it.is_log_failing == (it.node() == node));
         Some(match members.len() > 2 && is_the_only && self.is_replaceable(&problem) {
-            true => problem.step(
+            true => problem.start_step(
+                self.facts,
                 "If it has no space to log the deletes, stop it, and start it with an empty data \
                  directory:",
-                [self.facts.start_command(node)],
+                &[node],
             ),
             false => problem,
         })
@@ -182,16 +184,16 @@ impl NodeHealth<'_> {
         let summary = format!(
             "The log of {node} is damaged: {count} of its vnodes lost records that no replica has."
         );
-        let start = format!("kvorum server --config FILE --node-id {} --accept-damage yes", node.0);
         (count > 0).then(|| {
             Problem::new(ProblemKind::LogDamaged, Severity::Critical, summary)
                 .stopping(reported(self.facts, [self.report], RejectionCause::Damage))
                 .advice("If you have an intact copy of its data directory, start it on that. If you have a \
                      backup file, restore that to an empty node.")
-                .step(
+                .accept_damage_step(
+                    self.facts,
                     "Otherwise stop it, and start it so that it serves what is left. Some keys \
                      are then missing or have older values:",
-                    [start],
+                    node,
                 )
         })
     }

@@ -99,6 +99,25 @@ fn healthy_cluster_has_no_problem() {
 }
 
 #[test]
+fn node_of_a_systemd_unit_is_started_by_it_with_settings_for_the_flags() {
+    let mut facts = three();
+    report(&mut facts, 3).systemd_unit = Some("kvorum".to_owned());
+    lose(&mut facts, &[2]);
+    let step = &diagnose(&facts)[0].steps[0];
+    assert_eq!(step.commands, ["sudo systemctl start kvorum  # on n2"]);
+    assert!(step.text.contains("`join = \"h:1,h:3\"`"), "{}", step.text);
+
+    let mut facts = three();
+    report(&mut facts, 3).systemd_unit = Some("kvorum".to_owned());
+    report(&mut facts, 1).damaged_vnodes = 1;
+    assert_eq!(commands(&facts), ["kvorum server --config FILE --node-id 1 --accept-damage yes"]);
+    report(&mut facts, 1).systemd_unit = Some("store@1".to_owned());
+    let step = &diagnose(&facts)[0].steps[1];
+    assert!(step.commands[0].contains("store@1") && step.commands[0].ends_with("# on n1"));
+    assert!(step.text.contains("`accept-damage = \"yes\"`"), "{}", step.text);
+}
+
+#[test]
 fn lost_node_is_removed_only_if_enough_remain() {
     let mut facts = three();
     lose(&mut facts, &[2]);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::id::NodeId;
+use kvorum_config::environment::SYSTEMD_UNIT;
 use kvorum_config::settings::Settings;
 use kvorum_diagnosis::diagnose;
 use kvorum_diagnosis::health_report::HealthReport;
@@ -87,6 +88,7 @@ fn own_report(server: &Server) -> HealthReport {
             && !settings.cluster_redirects,
         // A node that is not ready may be loading the file, or have a disk that does not answer.
         redis_dump: report.unready.is_none().then(|| redis_dump(&settings)).flatten(),
+        systemd_unit: std::env::var(SYSTEMD_UNIT).ok().filter(|unit| !unit.is_empty()),
         ..report
     }
 }
