@@ -1,5 +1,7 @@
 //! `kvorum server`: runs one node from startup to shutdown.
 
+mod directory_owner;
+
 use std::cell::Cell;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::PathBuf;
@@ -58,6 +60,7 @@ use super::peer_secrets::{accepted_secrets, cluster_identity};
 use super::pre_join::{self, PreJoinState};
 use super::redis_files::StartupImport;
 use super::{join, regions, restart};
+use directory_owner::DirectoryOwner;
 
 /// How many ready tasks a thread polls before it checks for new I/O events. Two for each of sixty
 /// sessions: one to run a command and one to reply.
@@ -76,6 +79,8 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
     }
     init_logging(&settings);
     server::fd_limit::raise_limit();
+    // Before any thread starts.
+    let owner = DirectoryOwner::assume(&settings.data_dir);
     for warning in settings.warnings() {
         warn!("{warning}");
     }
@@ -101,6 +106,7 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
         .enable_all()
         .build();
     let outcome = resumed.and(runtime).and_then(|runtime| run_to_end(runtime, serve(&settings)));
+    drop(owner);
     let outcome = outcome.and_then(|action| match action {
         ExitAction::Stop => Ok(()),
         ExitAction::Restart(changes) => Err(restart::exec_self(&changes)),
@@ -289,6 +295,7 @@ fn open_node(
     let is_together_requested = wants_together(settings, &topology);
     regions::check_recorded(settings, &topology)?;
     warn_of_overridden_layout(settings, &topology);
+    warn_of_ignored_join(settings, &topology, &node_state);
     let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
     let others = topology.members().iter().map(|member| member.node);
     let others: Vec<_> = others.filter(|node| *node != settings.node).collect();
@@ -467,6 +474,18 @@ fn wants_together(settings: &Settings, topology: &Topology) -> bool {
     match topology.is_linear(None) {
         true => !topology.is_sharded(None),
         false => settings.is_layout_given && settings.layout == layout::Layout::Together,
+    }
+}
+
+/// Warns a node that was given a cluster to join, but has already started one of its own.
+fn warn_of_ignored_join(settings: &Settings, topology: &Topology, node_state: &NodeState) {
+    let is_alone = topology.members().len() == 1 && !node_state.has_known_peers();
+    if let Some(hosts) = settings.join.as_ref().filter(|_| is_alone) {
+        warn!(
+            "this node is a cluster of its own; to join {hosts} instead, stop it and empty {}, \
+             which deletes its keys",
+            settings.data_dir.display()
+        );
     }
 }
 
