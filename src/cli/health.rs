@@ -9,6 +9,8 @@
 //!                     └───▶ "-NOTREADY …": with the reason            1
 //! ```
 //!
+//! `--coordinator` is `--ready` with `KV.READY COORDINATOR`.
+//!
 //! PING is sent without a password, and `-NOAUTH` proves liveness too, as does a rejection for
 //! `maxclients`. A node that is replaying its log is healthy: restarting it would start the replay
 //! again, forever.
@@ -40,18 +42,25 @@ const AFTER_HELP: &str = "A node that is still loading its log counts as healthy
 /// The command-line definition of `kvorum health`.
 pub(crate) fn health_command() -> Command {
     let ready = Arg::new("ready").long("ready").action(ArgAction::SetTrue);
+    let coordinator = Arg::new("coordinator").long("coordinator").action(ArgAction::SetTrue);
     Command::new("health")
         .about("Check that a node is alive: exit code 0 if it answers, 1 if not")
         .after_help(AFTER_HELP)
         .args(node_args("The node's host"))
         .arg(ready.help("Check readiness: whether clients should be sent to the node"))
+        .arg(coordinator.help(
+            "Check that the node is ready and coordinates or leads, so that its clients save a hop",
+        ))
 }
 
 /// Probes the node once.
 pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     let (host, port) = node_address(flags);
-    let wants_ready = flags.get_flag("ready");
-    let state = match probe((host, port), PROBE_TIMEOUT, wants_ready) {
+    let wants_coordinator = flags.get_flag("coordinator");
+    let wants_ready = wants_coordinator || flags.get_flag("ready");
+    let request: &[&str] =
+        if wants_coordinator { &["KV.READY", "COORDINATOR"] } else { &["KV.READY"] };
+    let state = match probe((host, port), PROBE_TIMEOUT, wants_ready.then_some(request)) {
         Ok(reply) => HealthState::of(&reply).ok_or_else(|| match &reply {
             RespValue::Error(text) => {
                 format!("rejects the probe: {}", explain_error(text).replace(char::is_control, "?"))
@@ -70,6 +79,7 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
                 .to_owned())
         }
         Ok(HealthState::Alive) => Ok("answers"),
+        Ok(HealthState::Ready) if wants_coordinator => Ok("is ready, and coordinates"),
         Ok(HealthState::Ready) => Ok("is ready"),
         Ok(HealthState::NotReady(why)) => Err(format!("is not ready: {why}")),
         Err(why) => Err(why),
@@ -127,10 +137,14 @@ impl HealthState {
     }
 }
 
-/// Returns the reply to PING, or to KV.READY if `wants_ready`.
-fn probe((host, port): (&str, u16), timeout: Duration, wants_ready: bool) -> io::Result<RespValue> {
+/// Returns the reply to PING, or to the request for `readiness` if there is one.
+fn probe(
+    (host, port): (&str, u16),
+    timeout: Duration,
+    readiness: Option<&[&str]>,
+) -> io::Result<RespValue> {
     let open = |within| Client::open(host, port, Timeout::Until(Instant::after(within)));
-    if !wants_ready {
+    let Some(request) = readiness else {
         return match open(timeout / 2).and_then(|mut client| client.round_trip(&["PING"])) {
             // CLIENT PAUSE holds up everything but KV.READY, any reply to which proves liveness.
             Err(why) if matches!(why.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
@@ -140,12 +154,12 @@ fn probe((host, port): (&str, u16), timeout: Duration, wants_ready: bool) -> io:
             }
             reply => reply,
         };
-    }
+    };
     let mut client = open(timeout)?;
     // A failed AUTH only costs the reason.
     match client.authenticate()? {
         Some(reply) if HealthState::of(&reply) == Some(HealthState::Full) => Ok(reply),
-        _ => client.round_trip(&["KV.READY"]),
+        _ => client.round_trip(request),
     }
 }
 
@@ -173,7 +187,7 @@ mod tests {
             }
             (!closes).then_some(stream)
         });
-        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), false);
+        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), None);
         node.join().unwrap();
         learned
     }
@@ -207,7 +221,7 @@ mod tests {
         assert_eq!(probe_mock(&[b"+PONG"], true).unwrap_err().kind(), ErrorKind::UnexpectedEof);
         assert!(probe_mock(&[b"+PONG"], false).is_err(), "a node that stops in mid-line");
         let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
-        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), false).is_err());
+        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), None).is_err());
     }
 
     #[test]

@@ -45,18 +45,34 @@ fn await_routed(cluster: &Cluster, balancer: SocketAddr, nodes: &[usize]) -> Cli
     })
 }
 
+/// Waits until `kvorum health --coordinator` passes on `coordinator`, and on no other node.
+fn await_only_coordinator(cluster: &Cluster, coordinator: usize) {
+    until("only the coordinator passes", WITHIN, || {
+        (1..=3).try_for_each(|node| {
+            let (exit, output) = cluster.tool(node, &["health", "--coordinator"]);
+            let (code, text) = match node == coordinator {
+                true => (0, "is ready, and coordinates"),
+                false => (1, "does not coordinate"),
+            };
+            (exit.code() == Some(code) && output.contains(text)).then_some(()).ok_or(output)
+        })
+    });
+}
+
 #[test]
 fn haproxy_follows_the_coordinator_and_drops_a_node_that_is_cut_off() {
     let options = Options::new(3, 3, 1, 2).together().cuttable().password("word");
     let (cluster, dir) = (Cluster::with(options.args("--vnodes 8")), tempfile::tempdir().unwrap());
     let (_haproxy, balancer) = start_haproxy(&cluster, &dir);
     let mut at_first = await_routed(&cluster, balancer, &[1]);
+    await_only_coordinator(&cluster, 1);
 
     until("a failover", WITHIN, || match at_first.run("SENTINEL FAILOVER mymaster").unwrap() {
         Value::Error(why) => Err(why),
         _ => Ok(()),
     });
     let mut at_second = await_routed(&cluster, balancer, &[2]);
+    await_only_coordinator(&cluster, 2);
     assert_eq!(at_first.run("SET k w").unwrap(), Value::ok());
 
     cluster.partition(&[2], &[1, 3]);
