@@ -287,7 +287,7 @@ impl TopologyService {
             let old = topology.members().iter().find(is_there)?;
             Some(format!(
                 "{WARNING}{} is running at {}, so {} cannot start there, and the change would wait \
-                 for it",
+                 for it until `kvorum cluster abort`",
                 old.node,
                 old.endpoints(),
                 new.node

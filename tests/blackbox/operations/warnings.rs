@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::support::admin::{WITHIN, await_keyspaces_active, create_keyspace};
+use crate::support::admin::{WITHIN, await_keyspaces_active, await_status, create_keyspace};
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::hosts::{program, tool_at};
@@ -56,7 +56,62 @@ fn new_member_at_the_address_of_a_running_one_is_announced() {
     let cluster = &three_nodes();
     let (client, peer) = cluster.member_addresses()[1];
     let commit = format!("cluster commit add n4={client}@{}", peer.port());
-    assert_prints(cluster, &commit, true, &["warning: n2 is running at ", "n4 cannot start there"]);
+    let shown = on_terminal(cluster, &commit, "n");
+    assert!(shown.contains("Continue? [y/N]") && shown.contains("cancelled"), "{shown}");
+    assert_prints(cluster, "cluster status", true, &["change none"]);
+    let warning =
+        ["warning: n2 is running at ", "n4 cannot start there", "until `kvorum cluster abort`"];
+    assert_prints(cluster, &commit, true, &warning);
+    assert_prints(cluster, "cluster abort --watch", true, &["change none"]);
+}
+
+/// Starts a fourth node by mistake without `--join`, and then with it. Each start must log its text.
+fn follow_remedy_for_missing_join(lists_itself: bool, before: &str, after: &str) {
+    let options = Options::new(3, 3, 1, 2).together().joiners(1).args("--vnodes 16");
+    let cluster = &mut Cluster::with(options);
+    let (node, host) = (cluster.join(), cluster.address(1).to_string());
+    let run_until_logged = |cluster: &mut Cluster, text: &str| {
+        let start = cluster.log_text(node).len();
+        cluster.launch(node);
+        until("the node logs the text", WITHIN, || {
+            let log = cluster.log_text(node).split_off(start);
+            log.contains(text).then_some(()).ok_or(log)
+        });
+        cluster.terminate(node);
+    };
+    if !lists_itself {
+        cluster.omit_members();
+    }
+    run_until_logged(cluster, before);
+    cluster.omit_members();
+    cluster.add_args(&["--join", &host]);
+    run_until_logged(cluster, after);
+    cluster.wipe(node);
+    cluster.restart(node);
+    await_status(cluster, 1, |line| line.starts_with("n4 "));
+}
+
+#[test]
+fn new_node_that_lists_itself_as_an_initial_member_names_the_remedy() {
+    let flags = "--join instead of its own entry in --members";
+    follow_remedy_for_missing_join(true, flags, "it needs an empty data directory");
+}
+
+#[test]
+fn new_node_that_has_started_alone_names_the_remedy() {
+    follow_remedy_for_missing_join(false, "serves clients on", "instead, stop it and empty ");
+}
+
+#[test]
+fn single_node_that_looks_like_a_cluster_names_the_setting_that_ends_that() {
+    let cluster = &mut Cluster::with(Options::new(1, 1, 1, 1).together());
+    assert_prints(cluster, "status", true, &["only database 0", "`--cluster-enabled no`"]);
+    cluster.terminate(1);
+    cluster.add_args(&["--cluster-enabled", "no"]);
+    cluster.restart(1);
+    assert_eq!(cluster.client(1).info("cluster", "cluster_enabled").unwrap(), "0");
+    let (exit, status) = cluster.tool(1, &["status"]);
+    assert!(exit.success() && !status.contains("Redis Cluster"), "{status}");
 }
 
 #[test]
