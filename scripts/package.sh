@@ -122,10 +122,9 @@ put_files() {
   for file in kvorum.service kvorum-backup.service kvorum-backup.timer; do
     put 644 "scripts/package/$file" "usr/lib/systemd/system/$file"
   done
-  put 640 scripts/package/kvorum.toml etc/kvorum/kvorum.toml
   put 600 scripts/package/backup.env etc/kvorum/backup.env
   chmod 750 "$root/etc/kvorum"
-  for file in prometheus-alerts.yml grafana-dashboard.json; do
+  for file in kvorum.toml prometheus-alerts.yml grafana-dashboard.json; do
     put 644 "scripts/package/$file" "usr/share/kvorum/$file"
   done
   scripts/package/manual.py "$root/usr/share/doc/kvorum"
@@ -143,7 +142,8 @@ write_archive() {
   cp -r "$root/usr/share/doc/kvorum" "$work/$name"
   cp "$root/usr/bin/kvorum" "$work/$name"
   # These are to be filled with secrets, so they get the modes of the installed files.
-  cp --preserve=mode "$root"/etc/kvorum/* "$work/$name/deploy"
+  chmod 640 "$work/$name/deploy/kvorum.toml"
+  chmod 600 "$work/$name/deploy/backup.env"
   tar --create --gzip --owner=0 --group=0 --numeric-owner -C "$work" -f "$output/$name.tar.gz" "$name"
   written+=("$output/$name.tar.gz")
 }
@@ -155,7 +155,7 @@ write_package() {
   if grep -qaF libgcc_s.so "$binary"; then depends+=', libgcc-s1 | libgcc1'; fi
   mkdir "$root/DEBIAN"
   for script in postinst prerm postrm; do put 755 "scripts/package/$script" "DEBIAN/$script"; done
-  printf '%s\n' /etc/kvorum/kvorum.toml /etc/kvorum/backup.env >"$root/DEBIAN/conffiles"
+  (cd "$root" && find etc -type f -printf '/%p\n') >"$root/DEBIAN/conffiles"
   (cd "$root" && find usr -type f -exec md5sum {} +) >"$root/DEBIAN/md5sums"
   cat >"$root/DEBIAN/control" <<END
 Package: kvorum

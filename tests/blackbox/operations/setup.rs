@@ -2,10 +2,16 @@
 //! `machines.sh` makes of namespaces. Then those of `docs/setup.md` and `docs/security.md` that fit
 //! that cluster.
 
+use std::ffi::OsString;
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::hosts::program;
+use kvorum::config::descriptor::{find_setting, server_command};
+use kvorum::config::settings::Settings;
+use kvorum::config::source::SettingSources;
+
+use crate::support::hosts::{program, tool};
 use crate::support::permits;
 
 const SETUP: &str = include_str!("../../../docs/setup.md");
@@ -43,6 +49,37 @@ done
 [[ $(REDISCLI_AUTH=$(cat shop.password) cli -h 10.0.0.3 --user shop sentinel masters) == name* ]]
 redis-cli() { REDISCLI_AUTH=$KVORUM_CLI_PASSWORD cli -e -h 10.0.0.1 "$@"; }
 "#;
+
+/// The settings of a node with this file and these variables.
+pub(super) fn settings_of(file: Option<&Path>, variables: Vec<(OsString, OsString)>) -> Settings {
+    let config = file.map(|file| format!("--config={}", file.display()));
+    let flags = server_command().get_matches_from(["server".to_owned()].into_iter().chain(config));
+    let sources = SettingSources::gather(&flags, variables).expect("all are settings");
+    assert_eq!(sources.remarks, [""; 0]);
+    Settings::read(&sources).expect("they fit")
+}
+
+/// The names of the settings that `kvorum setup` writes for `purpose`, and in which `shipped`
+/// differs. Those of one machine or cluster do not count.
+pub(super) fn differences_from_setup(purpose: &str, shipped: &Settings) -> Vec<String> {
+    let dir = tempfile::tempdir().unwrap();
+    let (exit, output) =
+        tool(&["setup", "--for", purpose, "a", "b", "c", "--dir"], &dir.path().join("new"));
+    assert!(exit.success(), "{output}");
+    let file = dir.path().join("new/n1/kvorum.toml");
+    let written = settings_of(Some(&file), Vec::new());
+    assert_eq!(shipped.is_layout_given, written.is_layout_given);
+    let own =
+        ["node-id", "data-dir", "members", "bind", "port", "peer-port", "requirepass", "secret"];
+    let differs = |name: &String| {
+        let print = find_setting(name).expect("a setting").print;
+        !own.contains(&name.as_str()) && print(shipped) != print(&written)
+    };
+    let table: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
+    let mut names = Vec::from_iter(table.keys().cloned().filter(differs));
+    names.sort();
+    names
+}
 
 /// The shell blocks of a text.
 fn blocks(text: &str) -> String {
