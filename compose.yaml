@@ -1,9 +1,14 @@
 # A three-node Kvorum cluster on its own network. It can grow to five nodes.
 #
-#   echo "KVORUM_SECRET=$(openssl rand -hex 32)" > .env     once; keep it out of version control
+#   printf '%s\n' KVORUM_SECRET=$(openssl rand -hex 32) KVORUM_LEVEL=linear \
+#     KVORUM_ADMIN_PORT=8379 COMPOSE_PROFILES=backup >.env
 #   docker compose up --build --detach --wait
 #   redis-cli -p 6379 set greeting hello
 #   redis-cli -p 6381 get greeting
+#
+# Write .env once, and keep it out of version control. The first start fixes the level `linear` or its
+# absence. Queues and locks need it; for a cache or a sharded cluster, leave KVORUM_LEVEL out. A cache
+# also needs KVORUM_MAXMEMORY_POLICY=allkeys-lru. The console is at http://localhost:8379.
 #
 # The nodes are published on localhost only, on ports from 6379 up. Plain clients can use any node
 # for any key. Sentinel clients, and with KVORUM_CLUSTER_ENABLED=yes cluster clients, are sent to the
@@ -15,9 +20,10 @@
 #
 #   KVORUM_ANNOUNCE_CLIENT=127.0.0.1 docker compose up --detach --wait
 #
-# Data is kept in the volumes; `docker compose --profile five down --volumes` deletes it.
+# Data and daily backups are kept in the volumes; `docker compose --profile '*' down --volumes` deletes
+# both. To copy the backups out: docker compose cp backup:/data backups
 #
-# To grow to five nodes and shrink back to three, while clients keep running:
+# Below `linear`, to grow to five nodes and shrink back to three, while clients keep running:
 #
 #   docker compose exec kvorum1 kvorum cluster commit layout spread         so that all five hold keys
 #   docker compose --profile five up --detach --wait
@@ -38,6 +44,7 @@ x-node: &node
   ulimits:
     nofile: 65536
 
+# An empty value is the default of the program. What would change a running cluster comes only from .env.
 x-settings: &settings
   KVORUM_CLUSTER: compose
   # The initial members. The other nodes join them.
@@ -55,10 +62,15 @@ x-settings: &settings
   KVORUM_CLUSTER_ENABLED: ${KVORUM_CLUSTER_ENABLED:-no}
   # The containers share the machine's memory, and there are up to five.
   KVORUM_MAXMEMORY: ${KVORUM_MAXMEMORY:-12%}
-  # Replication factor, read quorum and write quorum. With R + W > N no read is stale.
+  KVORUM_MAXMEMORY_POLICY: ${KVORUM_MAXMEMORY_POLICY:-}
+  # The console and /metrics. Only that of kvorum1 is published.
+  KVORUM_ADMIN_PORT: ${KVORUM_ADMIN_PORT:-}
+  KVORUM_ADMIN_BIND: 0.0.0.0
+  # The level, or else the read and write quorums, which are 1 and 2. With R + W > N no read is stale.
+  KVORUM_LEVEL: ${KVORUM_LEVEL:-}
   KVORUM_N: ${KVORUM_N:-3}
-  KVORUM_R: ${KVORUM_R:-1}
-  KVORUM_W: ${KVORUM_W:-2}
+  KVORUM_R: ${KVORUM_R:-}
+  KVORUM_W: ${KVORUM_W:-}
 
 services:
   kvorum1:
@@ -68,7 +80,7 @@ services:
       <<: *settings
       KVORUM_NODE_ID: 1
       KVORUM_PORT: 6379
-    ports: ["127.0.0.1:6379:6379"]
+    ports: ["127.0.0.1:6379:6379", "127.0.0.1:${KVORUM_ADMIN_PORT:-}:${KVORUM_ADMIN_PORT:-8379}"]
     volumes: ["kvorum1:/data"]
 
   kvorum2:
@@ -111,6 +123,22 @@ services:
     ports: ["127.0.0.1:6383:6383"]
     volumes: ["kvorum5:/data"]
 
+  # A backup at 03:00 UTC, through the first node that can take it. The last seven are kept.
+  backup:
+    <<: *node
+    profiles: [backup]
+    init: true
+    healthcheck: {disable: true}
+    entrypoint: [sh, -c]
+    command:
+      - |
+        while sleep $$((86400 - ($$(date +%s) - 3 * 3600) % 86400)); do
+          for node in kvorum1:6379 kvorum2:6380 kvorum3:6381; do
+            kvorum backup /data --keep 7 --host $$node && break
+          done
+        done
+    volumes: ["backups:/data"]
+
 networks:
   kvorum: {}
 
@@ -120,3 +148,4 @@ volumes:
   kvorum3: {}
   kvorum4: {}
   kvorum5: {}
+  backups: {}

@@ -1,6 +1,6 @@
-# Scales the number of pods by the memory that their data takes. Requires kubernetes.yaml, Prometheus
-# and an adapter for custom metrics: see docs/kubernetes.md, which also says how to remove `replicas`
-# from a running StatefulSet without stopping its pods.
+# Scales the number of pods by the memory that their data takes. Requires kubernetes.yaml in the
+# layout `spread`, Prometheus and an adapter for custom metrics: see docs/kubernetes.md, which also says
+# how to remove `replicas` from a running StatefulSet without stopping its pods.
 #
 # Data is spread evenly, so the average is close to the fullest node. Each step rebalances data, so
 # scaling is infrequent, and scaling down is slow.
@@ -18,8 +18,8 @@ spec:
     - type: Pods
       pods:
         metric: {name: kvorum_memory_used_bytes}
-        # Choose: two thirds of KVORUM_MAXMEMORY. Kubernetes acts 10 % above the target, and that must be
-        # before values move to disk, which stops the figure from growing.
+        # Choose: at most two thirds of KVORUM_MAXMEMORY. Kubernetes acts 10 % above the target, which must
+        # be before values move to disk, which stops the figure from growing.
         target: {type: AverageValue, averageValue: 680Mi}
   behavior:
     scaleUp:

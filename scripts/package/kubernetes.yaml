@@ -1,12 +1,24 @@
 # A Kvorum cluster that scales with its number of pods. Requires Kubernetes 1.28 or later.
 #
-#   kubectl create secret generic kvorum --from-literal=secret="$(openssl rand -hex 32)"
+#   kubectl create secret generic kvorum --from-literal=secret="$(openssl rand -hex 32)" \
+#     --from-literal=password="$(openssl rand -hex 32)"
+#   kubectl create configmap kvorum --from-env-file=kubernetes-programs.env      or -cache, -sharded
 #   kubectl apply -f kubernetes.yaml
 #   kubectl scale statefulset kvorum --replicas=5
 #
 # First set `image:` to your image (docker build -t NAME:TAG .), and review the lines marked "Choose".
 # See docs/kubernetes.md for guarantees and troubleshooting.
 
+# What holds unless the ConfigMap `kvorum` says otherwise. Clusters from before 0.4.0 have none, and
+# depend on these values.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: kvorum-defaults
+data:
+  KVORUM_LAYOUT: spread
+  KVORUM_MAXMEMORY: 50%
+---
 # The service for clients: any ready pod.
 apiVersion: v1
 kind: Service
@@ -118,6 +130,10 @@ spec:
             - {name: redis, containerPort: 6379}
             - {name: peers, containerPort: 16379}
             - {name: admin, containerPort: 8379}
+          # The later one prevails. It is not in this file, so no update changes the level or the layout.
+          envFrom:
+            - configMapRef: {name: kvorum-defaults}
+            - configMapRef: {name: kvorum, optional: true}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -144,15 +160,7 @@ spec:
             # The client password, if the Secret has one.
             - name: KVORUM_REQUIREPASS
               valueFrom: {secretKeyRef: {name: kvorum, key: password, optional: true}}
-            # `spread` shards like Redis Cluster: the keys of one command need a common {hash tag}. Programs
-            # written for standalone Redis need `together`, which keeps all keys on three pods, and
-            # KVORUM_CLUSTER_ENABLED "no".
-            - name: KVORUM_LAYOUT
-              value: spread
-            # Choose: half to three quarters of the memory limit below.
-            - name: KVORUM_MAXMEMORY
-              value: 50%
-            # Metrics for Prometheus and the autoscaler. No Service publishes this port.
+            # The console, and metrics for Prometheus and the autoscaler. No Service publishes this port.
             - name: KVORUM_ADMIN_PORT
               value: "8379"
             - name: KVORUM_ADMIN_BIND
@@ -160,7 +168,7 @@ spec:
             # Without this, a pod would start a thread for every core of its machine.
             - name: KVORUM_THREADS
               valueFrom: {resourceFieldRef: {resource: requests.cpu}}
-          # Choose.
+          # Choose. KVORUM_MAXMEMORY is a share of this limit.
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}

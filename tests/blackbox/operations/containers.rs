@@ -1,6 +1,7 @@
 //! Nodes in containers all get the same configuration, and join and leave automatically. The
 //! Compose and Kubernetes files match the program.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -8,12 +9,12 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
-use kvorum::config::descriptor::server_command;
+use kvorum::config::descriptor::find_setting;
 use kvorum::config::members::member_text;
 use kvorum::config::settings::{SETTINGS, Settings};
-use kvorum::config::source::SettingSources;
 use tempfile::TempDir;
 
+use super::setup::{differences_from_setup, settings_of};
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::hosts::{free_ports, program};
@@ -62,6 +63,20 @@ fn await_members(cluster: &Cluster, node: usize, member: &str, is_member: bool) 
         let is_idle = output.lines().any(|line| line == "change none");
         if is_there == is_member && is_idle { Ok(()) } else { Err(output) }
     });
+}
+
+#[test]
+fn linear_cluster_takes_a_further_pod_and_lets_it_leave() {
+    let options = Options::new(3, 3, 2, 2).together().joiners(1).initial_members_only();
+    let cluster = &mut Cluster::with(options.args("--vnodes 16 --rejoin yes --level linear"));
+    write(cluster, 1);
+    let joiner = cluster.join();
+    cluster.launch(joiner);
+    await_members(cluster, joiner, "n4", true);
+    await_ready(cluster, joiner);
+    check(cluster, joiner);
+    assert!(PreStopHook::new().run(cluster, joiner, Some(3)).success());
+    await_members(cluster, 1, "n4", false);
 }
 
 #[test]
@@ -213,9 +228,22 @@ impl PreStopHook {
     }
 }
 
-/// The environment variables of pod number `pod`, as Kubernetes expands them.
-fn pod_environment(pod: usize) -> Vec<(OsString, OsString)> {
+/// The names and values of the lines that have `separator`, except comments.
+fn assignments<'a>(text: &'a str, separator: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    lines.filter_map(move |line| line.split_once(separator))
+}
+
+/// The environment variables of pod number `pod`, as Kubernetes expands them. `config_map` is the
+/// file of the ConfigMap `kvorum`.
+fn pod_environment(pod: usize, config_map: &str) -> Vec<(OsString, OsString)> {
     let yaml = read_repo_file(KUBERNETES);
+    let defaults = between(&yaml, "name: kvorum-defaults\ndata:\n", "---");
+    let maps = assignments(&yaml, "- configMapRef: ").flat_map(|(_, reference)| match reference {
+        "{name: kvorum-defaults}" => assignments(defaults, ": "),
+        "{name: kvorum, optional: true}" => assignments(config_map, "="),
+        other => panic!("a running cluster has no ConfigMap {other}"),
+    });
     let (_, after) = yaml.split_once("          env:\n").expect("the pod's environment");
     let (env, _) = after.split_once("          resources:\n").expect("what follows it");
     let env: Vec<&str> = env.lines().map(str::trim).filter(|line| !line.starts_with('#')).collect();
@@ -231,17 +259,102 @@ fn pod_environment(pod: usize) -> Vec<(OsString, OsString)> {
         let value = value.replace("$(POD_NAME)", &format!("kvorum-{pod}"));
         (name.into(), value.replace("$(POD_NAMESPACE)", "here").into())
     });
-    variables.collect()
+    // The last value of a name prevails.
+    let all = maps.map(|(name, value)| (name.into(), value.into())).chain(variables);
+    Vec::from_iter(all.collect::<BTreeMap<OsString, OsString>>())
+}
+
+fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+    text.split_once(start).expect(start).1.split_once(end).expect(end).0
+}
+
+/// The settings that decide how a cluster serves, as the values of their flags.
+fn behaviour(settings: &Settings) -> String {
+    let names = ["n", "r", "w", "layout", "cluster-enabled", "maxmemory-policy", "admin-port"];
+    let values = names.map(|name| (find_setting(name).expect("a setting").print)(settings));
+    format!("{:?} {}", settings.level, values.join(" "))
+}
+
+#[test]
+fn new_pods_have_the_settings_of_setup_and_earlier_ones_keep_theirs() {
+    for purpose in ["programs", "cache", "sharded"] {
+        let config_map = read_repo_file(&format!("scripts/package/kubernetes-{purpose}.env"));
+        let settings = settings_of(None, pod_environment(1, &config_map));
+        assert_eq!(differences_from_setup(purpose, &settings), [""; 0], "{purpose}");
+    }
+    let earlier = settings_of(None, pod_environment(1, ""));
+    assert_eq!(behaviour(&earlier), "None 3 1 2 spread yes noeviction 8379");
+}
+
+/// The settings that all nodes of `compose.yaml` get with this `.env`.
+fn compose_settings(env_file: &str) -> Settings {
+    let (compose, given) =
+        (read_repo_file("compose.yaml"), BTreeMap::from_iter(assignments(env_file, "=")));
+    let shared = assignments(between(&compose, "&settings\n", "\nservices:"), ": ");
+    let variables = shared.chain([("KVORUM_NODE_ID", "1")]).map(|(name, value)| {
+        let value =
+            match value.strip_prefix("${").and_then(|it| it.strip_suffix('}')?.split_once(':')) {
+                Some((name, default)) => {
+                    given.get(name).copied().or(default.strip_prefix('-')).expect(name)
+                }
+                None => value.trim_matches('"'),
+            };
+        (name.into(), value.into())
+    });
+    settings_of(None, variables.collect())
+}
+
+#[test]
+fn new_compose_cluster_has_the_settings_of_setup_and_an_earlier_one_keeps_its_own() {
+    let (compose, dir) = (read_repo_file("compose.yaml"), tempfile::tempdir().unwrap());
+    let arguments = between(&compose, "#   printf", "#   docker").replace("\n#", "\n");
+    let mut shell = Command::new("sh");
+    assert!(
+        shell
+            .arg("-c")
+            .arg(format!("printf{arguments}"))
+            .current_dir(&dir)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let env_file = fs::read_to_string(dir.path().join(".env")).unwrap();
+    // The nodes share one machine, and are published only on its loopback address.
+    let expected = ["maxmemory", "peer-encryption", "protected-mode"];
+    assert_eq!(differences_from_setup("programs", &compose_settings(&env_file)), expected);
+    let profile = between(between(&compose, "\n  backup:", "command:"), "profiles: [", "]");
+    assert!(env_file.contains(&format!("COMPOSE_PROFILES={profile}\n")), "{env_file}");
+
+    let earlier = compose_settings("KVORUM_SECRET=a-secret");
+    assert_eq!(behaviour(&earlier), "None 3 1 2 together no noeviction 0");
+}
+
+#[test]
+fn compose_backs_up_at_three_through_the_first_node_that_answers() {
+    let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let closed = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let script = between(&read_repo_file("compose.yaml"), "- |\n", "    volumes:")
+        .replace("$$", "$")
+        .replace("/data", dir.path().to_str().unwrap())
+        .replace("kvorum1:6379", &closed)
+        .replace("kvorum2:6380", &cluster.address(1).to_string())
+        .replace("kvorum3:6381", &cluster.address(1).to_string());
+    // It is 04:00, and the second sleep ends the loop.
+    let mocks = r#"date() { echo $((86400 + 4 * 3600)); }
+        sleep() { echo "sleeps $1"; [ -z "$slept" ] && slept=yes; }
+        kvorum() { "$PROGRAM" "$@"; }"#;
+    let mut shell = Command::new("sh");
+    shell.arg("-c").arg(format!("{mocks}\n{script}")).env_clear();
+    let output = shell.env("PROGRAM", program().get_program()).output().unwrap();
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(printed.starts_with(&format!("sleeps {}\n", 23 * 3_600)), "{printed}");
+    assert_eq!(printed.matches("backed up ").count(), 1, "{printed}");
 }
 
 #[test]
 fn pods_derive_their_identity_from_the_environment() {
     for pod in [1, 3, 4] {
-        let flags = server_command().get_matches_from(["server"]);
-        let sources =
-            SettingSources::gather(&flags, pod_environment(pod)).expect("all are settings");
-        assert_eq!(sources.remarks, [""; 0]);
-        let settings = Settings::read(&sources).expect("they fit");
+        let settings = settings_of(None, pod_environment(pod, ""));
         let own =
             format!("{pod}=kvorum-{pod}.kvorum-nodes.here.svc:6379@16379;zone=default;weight=1");
         assert_eq!(member_text(settings.own_member()), own);
@@ -260,7 +373,7 @@ fn autoscaler_uses_a_metric_that_the_pods_serve() {
     let port = free_ports(1)[0];
     let _node = Cluster::with(Options::new(1, 1, 1, 1).args(&format!("--admin-port {port}")));
     assert!(http::get(port, "/metrics").unwrap().metric(name).is_some(), "{name}");
-    let admin = pod_environment(1).into_iter().find(|(name, _)| name == "KVORUM_ADMIN_PORT");
+    let admin = pod_environment(1, "").into_iter().find(|(name, _)| name == "KVORUM_ADMIN_PORT");
     let annotation = format!("prometheus.io/port: {:?}", admin.expect("an admin port").1);
     assert!(read_repo_file(KUBERNETES).contains(&annotation), "{annotation}");
 }
