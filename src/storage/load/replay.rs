@@ -27,6 +27,7 @@ use crate::store::state_parts::StateOrigin;
 use crate::store::vnode_read::fits_frame;
 use crate::store::vnode_write::VnodeWrite;
 use kvorum_base::wire::WireError;
+use kvorum_value::document::is_long_and_uncompressed;
 use kvorum_value::entry::Entry;
 use kvorum_value::plain_string::PlainString;
 use kvorum_value::record::{self, Record, encode_entry, encode_entry_bytes, encode_plain};
@@ -177,6 +178,10 @@ impl VnodeWrite<'_> {
             self.vnode.may_lack_base = true;
             self.remove(hash, key);
             return;
+        }
+        // A document may have been patched before it was logged whole.
+        if is_long_and_uncompressed(&entry) {
+            self.vnode.record_dependent_change(hash, &entry);
         }
         if entry.is_large() {
             return self.store_large(hash, key, entry, base, whole);

@@ -29,6 +29,9 @@ pub(super) const REST_MS: u64 = 10_000;
 /// A longer string is outside the quota, since each edit would take too long to compress it.
 const COUNTED_STRING_SIZE_MAX: usize = 64 << 10;
 
+/// The bytes of the quota that a patched value has while it does not count toward it.
+pub(super) const OUTSIDE_QUOTA: usize = 0;
+
 /// Whether `change` may have a dependent record.
 #[inline]
 pub(super) fn may_be_dependent(change: &Mutation<'_>) -> bool {
@@ -98,7 +101,7 @@ impl Store {
     ) -> bool {
         let (document, counted) = (only_document(entry), vnode.patched_values.get(&hash).copied());
         let string = || {
-            let string = entry.only_string().filter(|_| counted != Some(0));
+            let string = entry.only_string().filter(|_| counted != Some(OUTSIDE_QUOTA));
             string.filter(|(_, text)| text.len() <= COUNTED_STRING_SIZE_MAX)
         };
         let Some((dot, text)) = document.or_else(string).filter(|(_, text)| !text.lz4) else {
@@ -113,7 +116,7 @@ impl Store {
             let packed = PackedBuf::pack(text.bytes);
             if document.is_none() && !packed.as_packed().lz4 {
                 // The patch has not made it larger, so it stays outside the quota until it rests.
-                vnode.patched_values.insert(hash, 0);
+                vnode.patched_values.insert(hash, OUTSIDE_QUOTA);
                 return true;
             }
             entry.repack_value(dot, packed);
@@ -155,13 +158,13 @@ impl VnodeState {
     /// Records that a dependent record has changed `entry`.
     pub(crate) fn record_dependent_change(&mut self, hash: u64, entry: &Entry) {
         if !entry.has_large_collection() || only_document(entry).is_some() {
-            self.patched_values.entry(hash).or_default();
+            self.patched_values.entry(hash).or_insert(OUTSIDE_QUOTA);
         }
     }
 
     /// Whether the key of this hash has a value within the quota of patched ones.
     pub(super) fn is_within_quota(&self, hash: u64) -> bool {
-        self.patched_values.get(&hash).is_some_and(|&size| size > 0)
+        self.patched_values.get(&hash).is_some_and(|&size| size != OUTSIDE_QUOTA)
     }
 }
 

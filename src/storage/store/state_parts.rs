@@ -26,7 +26,6 @@ use kvorum_base::time::UnixMs;
 use kvorum_base::wire::WireError;
 use kvorum_causality::watermark::Watermark;
 use kvorum_runtime::lock::{Mutex, MutexGuard};
-use kvorum_value::document::is_long_and_uncompressed;
 use kvorum_value::entry::Entry;
 use kvorum_value::paging::{MemoryCap, PageQueue, PageStore};
 use kvorum_value::state_part::{PartAssembly, PartEncoder, StatePart};
@@ -348,10 +347,6 @@ impl VnodeWrite<'_> {
 
     fn store_assembled(&mut self, hash: u64, key: &[u8], entry: Entry, first: LogPosition) {
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
-        // A document may have been patched at its source.
-        if is_long_and_uncompressed(&entry) {
-            self.vnode.record_dependent_change(hash, &entry);
-        }
         self.release(hash, key);
         self.replay_entry(hash, key, entry, first, false);
     }

@@ -20,6 +20,7 @@ use crate::log::position::LogPosition;
 use crate::store::Store;
 use crate::store::accounting::BlockStats;
 use crate::store::block::{Block, BlockImage};
+use crate::store::dependent_write::OUTSIDE_QUOTA;
 use crate::store::gc_watermark::VnodeGc;
 use crate::store::key_counts::KeyCounts;
 use crate::store::overflow::saved_index::IndexDecoder;
@@ -175,7 +176,7 @@ impl VnodeRestore<'_, '_> {
         vnode.gc = VnodeGc::decode(&mut from)?;
         self.keys.restore_flush_state(&mut from)?;
         while !from.is_empty() {
-            self.keys.vnode.patched_values.insert(from.u64()?, 0);
+            self.keys.vnode.patched_values.insert(from.u64()?, OUTSIDE_QUOTA);
         }
         Ok(())
     }
