@@ -2,7 +2,8 @@
 
 import { PORT, attempt, check, finish, listen, require } from "./job.mjs";
 
-const { RedisStore } = require("connect-redis");
+// Its package exports nothing to `require`.
+const { RedisStore } = require("./node_modules/connect-redis/dist/connect-redis.js");
 const express = require("express");
 const session = require("express-session");
 const { createClient } = require("redis");
