@@ -177,10 +177,15 @@ impl Drill {
 fn is_solved(status: &str) -> bool {
     let is_problem =
         |line: &&str| ["CRITICAL: ", "WARNING: ", "INFO: "].iter().any(|it| line.starts_with(it));
-    let tolerated = [" is nearly ", "has one copy", "tells clients that it is a Redis Cluster"];
+    let is_alone =
+        status.lines().filter(|line| line.contains(" 127.0.0.1:") && line.starts_with('│')).count()
+            == 1;
+    let of_one_node = ["has one copy", "tells clients that it is a Redis Cluster"];
+    let is_tolerated = |line: &str| {
+        line.contains(" is nearly ") || is_alone && of_one_node.iter().any(|it| line.contains(it))
+    };
     let mut problems = status.lines().filter(is_problem).peekable();
-    (problems.peek().is_some() || status.ends_with("\nno problems\n"))
-        && problems.all(|line| tolerated.iter().any(|it| line.contains(it)))
+    (problems.peek().is_some() || status.ends_with("\nno problems\n")) && problems.all(is_tolerated)
 }
 
 fn options(nodes: usize) -> Options {
