@@ -112,6 +112,14 @@ impl CommandStatsTable {
         }
     }
 
+    /// The number of calls of one command.
+    pub fn calls_of(&self, command: &str) -> u64 {
+        let calls = |shard: &CommandStatsShard| {
+            shard.0.lock().iter().find(|(name, _)| *name == command).map(|(_, stats)| stats.calls)
+        };
+        self.shards.iter().filter_map(calls).sum()
+    }
+
     /// The summed statistics of all commands, by name.
     pub fn snapshot(&self) -> BTreeMap<&'static str, CommandStats> {
         let mut all: BTreeMap<&'static str, CommandStats> = BTreeMap::new();

@@ -10,6 +10,7 @@ mod attached;
 mod cold_read;
 pub(super) mod data_loss;
 mod defragmenter;
+pub mod incidents;
 pub mod jobs;
 pub(super) mod last_txns;
 pub mod loading;
@@ -169,6 +170,7 @@ pub struct Engine {
     pub(super) log: Option<Arc<Log>>,
     pub(super) node_state: Arc<NodeState>,
     pub(super) damaged: DamagedVnodes,
+    pub(super) flushes: incidents::UnreportedFlushes,
     /// Wakes the repair of damage in this store, or in an attached one.
     pub(super) damage_found: Arc<Notify>,
     /// Verifies its WAL and the attached ones.
@@ -230,6 +232,7 @@ impl Engine {
             store,
             log,
             node_state,
+            flushes: Default::default(),
             damage_found: Arc::default(),
             scrubber: Scrubber::default(),
             log_outages: LogOutages::default(),

@@ -105,6 +105,7 @@ impl QuorumCoordinator {
         // Also for an empty vnode: the delete that emptied it may not be in the WAL yet.
         vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
         batch.events.on_flushed();
+        self.engine.flushes.record(only);
         if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
             for (vnode, _, records) in waiting {
                 batch.records = records;

@@ -1,4 +1,5 @@
-//! The latest changes in this node's view of the cluster: failures, joins, elections.
+//! The latest changes in this node's view of the cluster: failures, joins, elections. Those of its
+//! [data and disk](super::data_events) go to the same log.
 //!
 //! The view is compared at intervals, so a change that is undone sooner leaves no event.
 
@@ -14,13 +15,15 @@ use kvorum_ring::layout::Layout;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Ticker;
 
+use super::data_events::DataWatcher;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const EVENTS_MAX: usize = 100;
 
 /// One change. Its text is the same on every node that sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ClusterEvent {
-    /// `failure`, `recovery`, `membership` or `election`.
+    /// `failure`, `recovery`, `membership`, `election`, `flush`, `restore`, `disk` or `damage`.
     pub(crate) kind: &'static str,
     pub(crate) text: String,
 }
@@ -110,11 +113,10 @@ impl EventLog {
     fn record(&self, event: ClusterEvent) {
         let mut events = self.0.lock();
         if events.len() == EVENTS_MAX {
-            // One failover of a sharded keyspace has many elections, which must not push out its
-            // cause.
-            let is_election = |(_, event): &(UnixMs, ClusterEvent)| event.kind == "election";
-            let has_many = 2 * events.iter().filter(|one| is_election(one)).count() > EVENTS_MAX;
-            let oldest = events.iter().position(|one| !has_many || is_election(one));
+            // One or two kinds must not push out the others: a failover of a sharded keyspace has
+            // many elections, a test suite many flushes, and a nearly full disk many recoveries.
+            let count = |kind| events.iter().filter(|(_, event)| event.kind == kind).count();
+            let oldest = events.iter().position(|(_, event)| 3 * count(event.kind) > EVENTS_MAX);
             events.remove(oldest.unwrap_or(0));
         }
         events.push_back((clock::now(), event));
@@ -127,12 +129,13 @@ impl EventLog {
         let mut before = ClusterView::read(node, &ClusterView::default());
         // That the peers are found after a start is no news.
         before.members.values_mut().for_each(|is_reachable| *is_reachable = None);
-        let mut ticks = Ticker::new(POLL_INTERVAL);
+        let (mut data, mut ticks) = (DataWatcher::default(), Ticker::new(POLL_INTERVAL));
         loop {
             ticks.tick().await;
             let now = ClusterView::read(node, &before);
             now.changes_since(&before).into_iter().for_each(|event| self.record(event));
             before = now;
+            data.poll(node).into_iter().for_each(|event| self.record(event));
         }
     }
 }
@@ -151,12 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn elections_do_not_push_out_a_failure() {
-        let log = EventLog::default();
-        let record = |kind| log.record(ClusterEvent { kind, text: String::new() });
-        record("failure");
-        (0..2 * EVENTS_MAX).for_each(|_| record("election"));
-        assert_eq!((log.recent().len(), log.recent()[0].1.kind), (EVENTS_MAX, "failure"));
+    fn frequent_kinds_do_not_push_out_a_failure() {
+        for frequent in [["election"; 2], ["flush"; 2], ["disk", "recovery"]] {
+            let log = EventLog::default();
+            let record = |kind| log.record(ClusterEvent { kind, text: String::new() });
+            record("failure");
+            (0..2 * EVENTS_MAX).for_each(|nth| record(frequent[nth % 2]));
+            assert_eq!((log.recent().len(), log.recent()[0].1.kind), (EVENTS_MAX, "failure"));
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Statistics and events that INFO, LATENCY, SLOWLOG and KV.REPORT show.
 
+mod data_events;
 pub(super) mod events;
 pub(super) mod history;
 pub(super) mod hot_keys;

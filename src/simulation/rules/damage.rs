@@ -462,6 +462,10 @@ fn client_of_a_single_node_gets_a_damaged_value_from_the_parity() {
             assert!(try_run(&data.cluster, 1, "GET key:0") == Value::bulk(&data.values[0]));
             let problems = run(&data.cluster, 1, "KV.DIAGNOSE").text();
             assert!(problems.contains("Files of n1 were"), "{problems}");
+            until("the damage is an event", Duration::from_secs(5), || {
+                let events = run(&data.cluster, 1, "KV.REPORT EVENTS").text();
+                if events.contains("n1 has found the file") { Ok(()) } else { Err(events) }
+            });
         }
     });
 }

@@ -145,6 +145,8 @@ fn single_node_deletes_on_a_disk_that_something_else_has_filled() {
             settle();
             let status = run(&cluster, 1, "KV.DIAGNOSE").text();
             assert!(status.contains("and its page file"), "{status}");
+            let events = run(&cluster, 1, "KV.REPORT EVENTS").text();
+            assert!(events.contains("The disk of n1 is full"), "{events}");
             assert_eq!(try_run(&cluster, 1, "FLUSHALL"), Value::ok(), "{level:?}");
             (0..250).for_each(|nth| drop(run(&cluster, 1, &write(nth))));
         }

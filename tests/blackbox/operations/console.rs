@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::admin_port::AdminNode;
 use super::listeners::own_external_ip;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 use crate::support::hosts::free_ports;
 use crate::support::http::{HttpResponse, connect, exchange, get};
 use crate::support::poll::until;
@@ -91,6 +91,46 @@ fn one_node_reports_on_all_members() {
     });
     let history = run(port, &["KV.REPORT", "HISTORY"]);
     assert!(history["n2"][0]["metrics"]["log_bytes"].is_number(), "{history}");
+}
+
+fn await_event(cluster: &Cluster, text: &str) {
+    until(text, WITHIN, || {
+        let events = cluster.client(1).run("KV.REPORT EVENTS").unwrap().text();
+        if events.contains(text) { Ok(()) } else { Err(events) }
+    });
+}
+
+#[test]
+fn flush_is_an_event_on_every_route() {
+    for level in ["quorum", "linear"] {
+        let options = Options::new(3, 3, 2, 2).together().args(&format!("--level {level}"));
+        let cluster = Cluster::with(options);
+        let mut client = cluster.client(2);
+        for (commands, text) in [
+            ("FLUSHALL", "FLUSHALL was run"),
+            ("SELECT 1,FLUSHDB", "FLUSHDB was run on database 1"),
+            ("SELECT 2,MULTI,FLUSHDB,EXEC", "FLUSHDB was run on database 2"),
+            ("SELECT 3,EVAL redis.call('flushdb') 0", "FLUSHDB was run on database 3"),
+        ] {
+            for command in commands.split(',') {
+                assert_eq!(client.run(command).unwrap().error_code(), None, "{command}");
+            }
+            await_event(&cluster, text);
+        }
+    }
+}
+
+#[test]
+fn restore_is_an_event() {
+    let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let (mut client, path) = (cluster.client(1), dir.path().join("one.backup"));
+    client.run("SET k v").unwrap();
+    for tool in ["backup", "restore"] {
+        let (status, output) = cluster.tool(1, &[tool, path.to_str().unwrap()]);
+        assert!(status.success(), "{output}");
+        client.run("DEL k").unwrap();
+    }
+    await_event(&cluster, "A restore or an import has begun to write keys");
 }
 
 #[test]

@@ -163,6 +163,7 @@ impl TxnExecutor<'_, '_> {
             self.is_cleared = true;
         }
         self.write.events.on_flushed();
+        self.executor.engine.flushes.record(only);
         let mark = out.bytes.len();
         for key in &keys {
             let locked = self.txn.write_key(key);
