@@ -58,7 +58,7 @@ const ALLOWED: &[&[&str]] = &[
 
 const COMMANDS_MAX: usize = 128;
 const BODY_SIZE_MAX: usize = 512 << 10;
-const REPLY_SIZE_MAX: usize = 4 << 20;
+const REPLY_SIZE_MAX: usize = 16 << 20;
 
 type Arguments = Vec<Vec<u8>>;
 

@@ -203,6 +203,11 @@ impl User {
         self.selectors().any(|selector| selector.can_read(key))
     }
 
+    /// Whether some selector may read every key.
+    pub fn can_read_all_keys(&self) -> bool {
+        self.selectors().any(Selector::can_read_all_keys)
+    }
+
     /// Whether a subscription may go on.
     pub fn can_listen(&self, name: &[u8], is_pattern: bool) -> bool {
         self.selectors().any(|selector| selector.allows_channel(name, is_pattern))

@@ -280,15 +280,20 @@ fn add_groups(groups: &[GroupView], set: &mut MetricSet) {
     add("linear_requests_in_doubt", Gauge, help, |group| group.requests.in_doubt as u64);
 }
 
-fn add_commands(node: &Node, set: &mut MetricSet) {
+/// The number of error replies for each of [`ERROR_CODES`], and for all `other` codes.
+pub(super) fn errors_by_code(node: &Node) -> Vec<(&'static str, u64)> {
     let errors = node.metrics().errors.snapshot();
+    let count = |code| errors.iter().find(|(other, _)| other == code).map_or(0, |one| one.1);
+    let others = errors.iter().filter(|(code, _)| !ERROR_CODES.contains(&code.as_str()));
+    let others: u64 = others.map(|(_, count)| count).sum();
+    ERROR_CODES.into_iter().map(|code| (code, count(code))).chain([("other", others)]).collect()
+}
+
+fn add_commands(node: &Node, set: &mut MetricSet) {
     let family = set.family("errors", Counter, "Error replies by error code.");
-    for code in ERROR_CODES {
-        let count = errors.iter().find(|(other, _)| other == code).map_or(0, |(_, count)| *count);
+    for (code, count) in errors_by_code(node) {
         family.add(&[("code", code)], count);
     }
-    let others = errors.iter().filter(|(code, _)| !ERROR_CODES.contains(&code.as_str()));
-    family.add(&[("code", "other")], others.map(|(_, count)| count).sum::<u64>());
 
     let commands = node.metrics().commands.totals();
     let mut add = |name, help, value: fn(&CommandTotals) -> u64| {

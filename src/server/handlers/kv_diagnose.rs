@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_base::id::NodeId;
+use kvorum_command::acl::user::User;
 use kvorum_config::environment::SYSTEMD_UNIT;
 use kvorum_config::settings::Settings;
 use kvorum_diagnosis::diagnose;
@@ -24,6 +25,7 @@ use kvorum_ring::layout::Layout;
 use kvorum_runtime::task::spawn;
 use kvorum_storage::log::disk::local_disk;
 
+use super::key_visibility::{limited_reader, redact_health};
 use super::stall_responder::try_report;
 use crate::Server;
 use crate::session::Session;
@@ -41,6 +43,7 @@ const DAY_S: i64 = 86_400;
 pub(super) fn run(server: &Server, session: &mut Session) {
     let (node, replies) = (server.node.clone(), session.replies.clone());
     let (position, protocol) = (replies.reserve(), session.protocol);
+    let reader = limited_reader(session);
     spawn(async move {
         let (own, others) = tokio::join!(
             node.executor.own_report(REPORT_KIND, b""),
@@ -48,7 +51,12 @@ pub(super) fn run(server: &Server, session: &mut Session) {
         );
         let reports = others.iter().map(|bytes| &bytes[..]).chain([&own[..]]);
         let mut out = Reply::new(protocol);
-        write_problems(&node, reports.filter_map(read_report).collect(), &mut out);
+        write_problems(
+            &node,
+            reports.filter_map(read_report).collect(),
+            reader.as_deref(),
+            &mut out,
+        );
         if replies.fill(position, ReplyBytes::from(&out.bytes[..])) {
             replies.wake();
         }
@@ -57,8 +65,9 @@ pub(super) fn run(server: &Server, session: &mut Session) {
 }
 
 /// Runs KV.DIAGNOSE without the peers' reports, for a node whose runtime may wait for its disk.
-pub(super) fn run_alone(server: &Server, out: &mut Reply) {
-    write_problems(&server.node, [(server.node.cluster.id(), own_report(server))].into(), out);
+pub(super) fn run_alone(server: &Server, reader: Option<&User>, out: &mut Reply) {
+    let reports = [(server.node.cluster.id(), own_report(server))].into();
+    write_problems(&server.node, reports, reader, out);
 }
 
 /// This node's report, as it is sent. It is an error while a script or the disk holds it up.
@@ -109,7 +118,16 @@ fn read_report(bytes: &[u8]) -> Option<(NodeId, HealthReport)> {
     Some((NodeId(u16::try_from(*node).ok()?), HealthReport::decode(report).ok()?))
 }
 
-fn write_problems(node: &Node, reports: BTreeMap<NodeId, HealthReport>, out: &mut Reply) {
+/// `reader` is the client's user, unless it may read all keys.
+fn write_problems(
+    node: &Node,
+    mut reports: BTreeMap<NodeId, HealthReport>,
+    reader: Option<&User>,
+    out: &mut Reply,
+) {
+    if let Some(user) = reader {
+        reports.values_mut().for_each(|report| redact_health(user, report));
+    }
     let problems = diagnose(&HealthProbe::new(node).facts(reports));
     value::encode(&RespValue::array(problems.iter().map(Problem::to_resp)), out);
 }

@@ -1,7 +1,10 @@
 //! KV.REPORT: one report from every reachable member, as a map from its id to the report.
 //!
 //! Invariant: a node writes one report of each kind at a time, on a blocking thread. Requests that
-//! have waited for one share it, so many consoles cost no more than one.
+//! have waited for the same one share it, so many consoles cost no more than one.
+//!
+//! A request between nodes has a subject: the stored key for KEY, and for BIGKEYS and HOTKEYS the
+//! user whose keys are to be listed, unless it may read all.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +26,8 @@ use kvorum_ring::database::{Database, name_of};
 use kvorum_runtime::task::{spawn, spawn_blocking};
 use kvorum_runtime::time::Instant;
 
-use super::stats_sampler::application_calls;
+use super::key_visibility::{limited_reader, redact_report};
+use super::stats_sampler::{application_calls, error_counts};
 use super::{info_metrics, kv_diagnose};
 use crate::Server;
 use crate::session::Session;
@@ -46,8 +50,15 @@ const LIST_LEN: usize = 20;
 
 const HOT_KEYS_SAMPLE: Duration = Duration::from_secs(1);
 
-/// When a report was finished, and its bytes.
-type FinishedReport = (Instant, Vec<u8>);
+/// Precedes the name in the subject that names a user, since a name may be empty.
+const USER_SUBJECT: &[u8] = b"user ";
+
+#[derive(Debug)]
+struct FinishedReport {
+    finished: Instant,
+    subject: Vec<u8>,
+    bytes: Vec<u8>,
+}
 
 /// Writes the reports of this node, and keeps the last one of each kind.
 #[derive(Debug)]
@@ -81,30 +92,36 @@ pub(crate) fn install(server: &Arc<Server>) {
 
 impl ReportWriter {
     /// Encodes the node's id and its report number `at`, in RESP3.
-    async fn write(self: Arc<Self>, at: Option<usize>, key: Vec<u8>) -> Vec<u8> {
+    async fn write(self: Arc<Self>, at: Option<usize>, subject: Vec<u8>) -> Vec<u8> {
         let Some(at) = at else { return b"-ERR no such report\r\n".to_vec() };
         let (report, server, asked) = (REPORTS[at].0, self.server.clone(), Instant::now());
         let mut latest = self.latest[at].lock().await;
-        if let Some((_, bytes)) = latest.as_ref().filter(|(finished, _)| *finished > asked) {
-            return bytes.clone();
+        if let Some(one) = latest.as_ref().filter(|it| it.finished > asked && it.subject == subject)
+        {
+            return one.bytes.clone();
         }
+        let about = subject.clone();
         let written = spawn_blocking(move || {
             let mut out = Reply::new(Protocol::Resp3);
             out.array(2);
             out.bulk(server.node.cluster.id().to_string().as_bytes());
             match report {
-                Report::BigKeys => value::encode(&big_keys(&server), &mut out),
+                Report::BigKeys => value::encode(&big_keys(&server, &about), &mut out),
                 Report::Events => value::encode(&events(&server), &mut out),
                 Report::History => value::encode(&history(&server), &mut out),
-                Report::HotKeys => value::encode(&hot_keys(&server), &mut out),
-                Report::Key => value::encode(&key_state(&server, &key), &mut out),
+                Report::HotKeys => value::encode(&hot_keys(&server, &about), &mut out),
+                Report::Key => value::encode(&key_state(&server, &about), &mut out),
                 Report::Slowlog => server.slowlog.get_for_console(LIST_LEN, &mut out),
                 Report::Stats => value::encode(&stats(&server), &mut out),
             }
             out.bytes.to_vec()
         });
         let bytes = written.await.unwrap_or_else(|_| b"-ERR the report failed\r\n".to_vec());
-        *latest = (report != Report::Key).then(|| (Instant::now(), bytes.clone()));
+        *latest = (report != Report::Key).then(|| FinishedReport {
+            finished: Instant::now(),
+            subject,
+            bytes: bytes.clone(),
+        });
         bytes
     }
 }
@@ -112,13 +129,17 @@ impl ReportWriter {
 /// Runs one of KV.REPORT's subcommands.
 pub(crate) fn run(server: &Server, session: &mut Session, what: Report, args: &[&[u8]]) {
     let &(_, name, timeout_s) = REPORTS.iter().find(|one| one.0 == what).expect("all are listed");
-    let key = args.get(2).copied().unwrap_or_default().to_vec();
+    let reader = limited_reader(session);
+    let subject = match (what, &reader) {
+        (Report::BigKeys | Report::HotKeys, Some(user)) => [USER_SUBJECT, &user.name[..]].concat(),
+        _ => args.get(2).copied().unwrap_or_default().to_vec(),
+    };
     let (executor, replies) = (server.node.executor.clone(), session.replies.clone());
     let (position, protocol) = (replies.reserve(), session.protocol);
     spawn(async move {
         let (own, others) = tokio::join!(
-            executor.own_report(name.as_bytes(), &key),
-            executor.query_reports(name.as_bytes(), &key, Duration::from_secs(timeout_s)),
+            executor.own_report(name.as_bytes(), &subject),
+            executor.query_reports(name.as_bytes(), &subject, Duration::from_secs(timeout_s)),
         );
         let mut reports: Vec<(RespValue, RespValue)> = Vec::new();
         for bytes in others.iter().map(|bytes| &bytes[..]).chain([&own[..]]) {
@@ -128,6 +149,9 @@ pub(crate) fn run(server: &Server, session: &mut Session, what: Report, args: &[
             {
                 reports.push((node, report));
             }
+        }
+        if let Some(user) = &reader {
+            reports.iter_mut().for_each(|(_, report)| redact_report(user, what, report));
         }
         reports.shared_sort_by_key(|(node, _)| {
             node.as_bytes().map(|name| (name.len(), name.to_vec()))
@@ -149,6 +173,12 @@ pub(super) fn fields<const N: usize>(rows: [(&'static str, RespValue); N]) -> Re
 /// An integer, clamped to the range of RESP.
 pub(super) fn integer(number: impl TryInto<i64>) -> RespValue {
     RespValue::Integer(number.try_into().unwrap_or(i64::MAX))
+}
+
+fn error_map(errors: &[(&'static str, u64)]) -> RespValue {
+    RespValue::Map(
+        errors.iter().map(|&(code, count)| (RespValue::bulk(code), integer(count))).collect(),
+    )
 }
 
 fn stats(server: &Server) -> RespValue {
@@ -180,6 +210,7 @@ fn stats(server: &Server) -> RespValue {
         ("metrics", RespValue::Map(metrics.collect())),
         ("vnode-keys", RespValue::Map(vnode_keys)),
         ("maxmemory-policy", RespValue::bulk(server.node.engine.eviction_policy().name())),
+        ("errors", error_map(&error_counts(node))),
     ])
 }
 
@@ -198,8 +229,13 @@ fn history(server: &Server) -> RespValue {
     let lost: Vec<NodeId> = known.into_iter().filter(is_lost).collect();
     let samples = samples.iter().map(|sample| {
         let lost = lost.iter().filter_map(|node| {
-            let PeerSample { commands_per_s, memory } = *sample.peers.get(node)?;
-            let figures = fields([("calls", integer(commands_per_s)), ("memory", integer(memory))]);
+            let PeerSample { commands_per_s, memory, is_memory_resident } =
+                *sample.peers.get(node)?;
+            let figures = fields([
+                ("calls", integer(commands_per_s)),
+                ("memory", integer(memory)),
+                ("resident", if is_memory_resident { integer(memory) } else { RespValue::Null }),
+            ]);
             Some((RespValue::bulk(node.to_string()), figures))
         });
         let metrics = SAMPLED_METRICS.into_iter().zip(sample.metrics);
@@ -211,6 +247,7 @@ fn history(server: &Server) -> RespValue {
             ("latency-counts", RespValue::array(sample.latencies.0.map(integer))),
             ("metrics", RespValue::Map(metrics.collect())),
             ("lost-members", RespValue::Map(lost.collect())),
+            ("errors", error_map(&sample.errors)),
         ])
     });
     RespValue::array(samples)
@@ -226,9 +263,19 @@ fn events(server: &Server) -> RespValue {
     }))
 }
 
-fn hot_keys(server: &Server) -> RespValue {
-    let sample = server.hot_keys.sample(HOT_KEYS_SAMPLE);
-    RespValue::array(sample.into_iter().take(LIST_LEN).map(|((database, key), calls)| {
+/// Whether a list of keys with this subject may have a name. A user that this node does not know
+/// yet sees none.
+fn key_filter(server: &Server, subject: &[u8]) -> impl Fn(&[u8]) -> bool + use<> {
+    let name = subject.strip_prefix(USER_SUBJECT);
+    let user = name.map(|name| server.node.access.table().find(name).cloned());
+    move |key| user.as_ref().is_none_or(|user| user.as_ref().is_some_and(|it| it.can_read(key)))
+}
+
+fn hot_keys(server: &Server, subject: &[u8]) -> RespValue {
+    let (sample, is_listed) =
+        (server.hot_keys.sample(HOT_KEYS_SAMPLE), key_filter(server, subject));
+    let listed = sample.into_iter().filter(|((_, key), _)| is_listed(key));
+    RespValue::array(listed.take(LIST_LEN).map(|((database, key), calls)| {
         fields([
             ("key", RespValue::bulk(key)),
             ("db", integer(database.0)),
@@ -237,7 +284,8 @@ fn hot_keys(server: &Server) -> RespValue {
     }))
 }
 
-fn big_keys(server: &Server) -> RespValue {
+fn big_keys(server: &Server, subject: &[u8]) -> RespValue {
+    let is_listed = key_filter(server, subject);
     let (executor, me, mut largest) = (&server.node.executor, server.node.cluster.id(), Vec::new());
     let vnodes = (0..server.node.cluster.topology().vnodes()).map(VnodeId);
     for vnode in
@@ -248,6 +296,7 @@ fn big_keys(server: &Server) -> RespValue {
             vnode,
             now,
             LIST_LEN,
+            &is_listed,
             &mut largest,
         );
     }

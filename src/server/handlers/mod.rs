@@ -10,6 +10,7 @@ pub(super) mod connection;
 pub(super) mod functions;
 pub(super) mod info;
 pub mod info_metrics;
+mod key_visibility;
 pub(super) mod kv;
 mod kv_backup;
 mod kv_diagnose;

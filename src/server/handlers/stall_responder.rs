@@ -25,6 +25,7 @@ use kvorum_resp::scanner::RequestScanner;
 use kvorum_runtime::task::{spawn, spawn_blocking, yield_to_queue};
 use kvorum_runtime::time::timeout;
 
+use super::key_visibility::limited_reader;
 use super::{info, kv_diagnose, kv_status};
 
 /// Commands that touch only their connection.
@@ -149,12 +150,12 @@ async fn report(
 ) -> Reply {
     let (client, is_authenticated) = (session.client.clone(), session.is_authenticated());
     let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).collect();
-    let mut out = Reply::new(session.protocol);
+    let (reader, mut out) = (limited_reader(session), Reply::new(session.protocol));
     let full = try_report(server, move |server| {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         match name {
             "info" => info::run(server, &client, Info::Info, &args, &mut out),
-            "kv.diagnose" => kv_diagnose::run_alone(server, &mut out),
+            "kv.diagnose" => kv_diagnose::run_alone(server, reader.as_deref(), &mut out),
             "kv.status" => kv_status::run(server, &mut out),
             _ => kv_status::ready(server, is_authenticated, &mut out),
         }

@@ -30,15 +30,30 @@ fn take_sample(server: &Server) -> StatsSample {
     info_metrics::collect_own(server, &mut set);
     let value = |name| set.unlabelled().find(|one| one.0 == name).map_or(0.0, |one| one.1);
     let (calls, latencies) = application_calls(&server.node);
+    let differences = server.node.limiter.settings.differences();
+    let has_maxmemory = |peer| {
+        value("maxmemory_bytes") > 0.0
+            || differences.iter().any(|one| one.node == peer && one.setting == "maxmemory")
+    };
     let statuses = server.node.member_statuses().into_iter();
     let peers =
         statuses.filter(|one| !one.is_me && one.reachability.is_linked()).filter_map(|one| {
             let report = one.report?;
-            let memory = report.fullness?.memory.used;
-            Some((one.node, PeerSample { commands_per_s: report.commands_per_s, memory }))
+            let sample = PeerSample {
+                commands_per_s: report.commands_per_s,
+                memory: report.fullness?.memory.used,
+                is_memory_resident: !has_maxmemory(one.node),
+            };
+            Some((one.node, sample))
         });
     let (metrics, peers) = (SAMPLED_METRICS.map(value), peers.collect());
-    StatsSample { taken: Instant::now(), calls, latencies, metrics, peers }
+    let errors = error_counts(&server.node);
+    StatsSample { taken: Instant::now(), calls, latencies, errors, metrics, peers }
+}
+
+/// The number of error replies, for each code that has any.
+pub(super) fn error_counts(node: &Node) -> Vec<(&'static str, u64)> {
+    info_metrics::errors_by_code(node).into_iter().filter(|(_, count)| *count > 0).collect()
 }
 
 /// The calls and latencies of all commands but those that watch the cluster, which would be all

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use kvorum_base::id::VnodeId;
 use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::time::UnixMs;
-use kvorum_ring::database::{Database, flush_marker_scope};
+use kvorum_ring::database::{Database, flush_marker_scope, name_of};
 use kvorum_value::view::ValueKind;
 
 use super::Store;
@@ -39,13 +39,15 @@ fn value_size(block: &Block) -> usize {
 }
 
 impl Store {
-    /// Merges the keys of `vnode` into `largest`, which keeps the `count` largest, in descending
-    /// order. A key that a concurrent write moves, or that cannot be read, may be missed.
+    /// Merges the keys of `vnode` whose names pass `is_listed` into `largest`, which keeps the
+    /// `count` largest, in descending order. A key that a concurrent write moves, or that cannot be
+    /// read, may be missed.
     pub fn collect_largest(
         &self,
         vnode: VnodeId,
         now: UnixMs,
         count: usize,
+        is_listed: &dyn Fn(&[u8]) -> bool,
         largest: &mut Vec<SizedKey>,
     ) {
         let mut add = |keys: &VnodeRead<'_>, block: &Block| {
@@ -53,6 +55,7 @@ impl Store {
             if largest.get(count - 1).is_none_or(|last| last.bytes < bytes)
                 && Database::of(key) != Database::INTERNAL
                 && flush_marker_scope(key).is_none()
+                && is_listed(name_of(key))
                 && largest.iter().all(|known| known.key != key)
                 && let Some(view) = keys.view_of(block)
             {

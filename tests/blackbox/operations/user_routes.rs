@@ -208,6 +208,46 @@ fn broadcast_tracking_names_only_readable_keys() {
 }
 
 #[test]
+fn reports_name_only_readable_keys_also_if_others_are_larger_and_hotter() {
+    let cluster = Cluster::start(3, 3, 1, 2);
+    let mut admin = cluster.client(1);
+    ok(&mut admin, "ACL SETUSER app on >word +@all ~own* %W~secret*");
+    ok(&mut admin, "CONFIG SET slowlog-log-slower-than 0");
+    let secrets = Vec::from_iter((0..100).map(|nth| format!("secret{nth}")));
+    secrets.iter().for_each(|key| ok(&mut admin, &format!("SET {key} {SECRET}")));
+    ok(&mut admin, "SET own1 x");
+    let hot = format!("EXISTS own1 {0} {0}", secrets.join(" "));
+    for (report, node) in [("SLOWLOG", 1), ("SLOWLOG", 2), ("BIGKEYS", 2), ("HOTKEYS", 2)] {
+        let request = format!("KV.REPORT {report}");
+        let ask = |mut client: Client| client.run(&request).unwrap().text();
+        let (app, other) = (log_in(&cluster, node, "app"), cluster.client(node));
+        let (limited, full) = std::thread::scope(|scope| {
+            let (limited, full) = (scope.spawn(|| ask(app)), scope.spawn(|| ask(other)));
+            while report == "HOTKEYS" && !(limited.is_finished() && full.is_finished()) {
+                admin.run(&hot).unwrap();
+            }
+            (limited.join().unwrap(), full.join().unwrap())
+        });
+        assert!(limited.contains("own1") && !limited.contains("secret"), "{report}: {limited}");
+        assert!(full.contains("secret"), "{report}: {full}");
+    }
+}
+
+#[test]
+fn diagnosis_names_only_readable_keys() {
+    let cluster = Cluster::start(1, 1, 1, 1);
+    let mut admin = cluster.client(1);
+    ok(&mut admin, "ACL SETUSER app on >word +@all ~own*");
+    for key in ["own1", "secret1"] {
+        let value = format!("kvorum restore FILE # 1\n0 {key}");
+        admin.call(&["HSET", "kvorum:restore:unfinished", key, &value]).unwrap();
+    }
+    assert!(admin.run("KV.DIAGNOSE").unwrap().text().contains("secret1"));
+    let problems = log_in(&cluster, 1, "app").run("KV.DIAGNOSE").unwrap().text();
+    assert!(problems.contains("own1") && !problems.contains("secret1"), "{problems}");
+}
+
+#[test]
 fn export_and_script_flush_need_their_permissions() {
     let cluster = Cluster::start(3, 3, 1, 2);
     let mut admin = cluster.client(1);
