@@ -17,14 +17,19 @@ const ASSETS: &[(&str, &str, &str)] = assets! {
     "browser.js": SCRIPT,
     "chart.js": SCRIPT,
     "data.js": SCRIPT,
+    "document.js": SCRIPT,
     "dom.js": SCRIPT,
     "events.js": SCRIPT,
     "format.js": SCRIPT,
     "health.js": SCRIPT,
+    "history.js": SCRIPT,
     "key.js": SCRIPT,
     "main.js": SCRIPT,
     "overview.js": SCRIPT,
     "ring.js": SCRIPT,
+    "scan.js": SCRIPT,
+    "tree.js": SCRIPT,
+    "trends.js": SCRIPT,
 };
 
 /// The media type and content of the file at a request's path.

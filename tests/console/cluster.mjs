@@ -62,8 +62,8 @@ export class Cluster {
     this.children[id] = spawn(process.env.KVORUM_BIN, [...args, ...this.flags], { stdio });
   }
 
-  async kill(id) {
-    if (this.children[id].kill("SIGKILL")) await once(this.children[id], "exit");
+  async kill(id, signal = "SIGKILL") {
+    if (this.children[id].kill(signal)) await once(this.children[id], "exit");
   }
 
   /** Runs commands on a node, and returns the text of all replies. */

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
+import { globSync, readFileSync, writeFileSync } from "node:fs";
 import { after, test } from "node:test";
 import { chromium } from "playwright-core";
 import { Cluster, until } from "./cluster.mjs";
@@ -30,6 +31,19 @@ async function open(t, url) {
 }
 
 const shows = (page, id, text) => page.locator(id).getByText(text).first().waitFor();
+
+const chartOf = (page, title) =>
+  page.locator("#charts section", { has: page.getByRole("heading", { name: title, exact: true }) });
+
+/** Starts one node and opens its console, after `prepare` has run. */
+async function openSingle(t, path, prepare = async () => {}) {
+  const cluster = await Cluster.start(1);
+  t.after(() => cluster.stop());
+  await prepare(cluster);
+  const opened = await open(t, cluster.url(1));
+  await opened.page.goto(cluster.url(1) + path);
+  return { cluster, ...opened };
+}
 
 async function photograph(page, name) {
   for (const [width, colorScheme] of [
@@ -129,7 +143,11 @@ test("a cluster of three", async (t) => {
     );
     await page.locator("#key-name").fill("order:7");
     await page.keyboard.press("Enter");
-    await shows(page, "#key-details", "ReJSON-RL");
+    await shows(page, "#key-details", /^JSON$/);
+    await shows(page, "#key-details .line", "9007199254740993");
+    await shows(page, "#key-details .line", JSON.stringify(order.note));
+    for (const toggle of await page.getByText("As text").all()) await toggle.click();
+    await page.locator(".sibling pre").nth(1).waitFor();
     assert.deepEqual(await page.locator(".sibling pre").allTextContents(), [
       JSON.stringify(order, null, 2),
       "[\n  9007199254740993,\n  1.0\n]",
@@ -190,13 +208,14 @@ test("a cluster of three", async (t) => {
     for (const text of ["n4 has joined", "Rebalancing has ended", "n3 is unreachable"]) {
       await shows(later.page, "#events", text);
     }
+    await later.page.getByRole("button", { name: "1 min" }).click();
     const trace = await later.page.locator("#charts .trace").first().getAttribute("d");
     const [oldest, newest] = [/^M([\d.]+)/, /([\d.]+) [\d.]+$/].map((x) => trace.match(x)[1]);
-    assert.ok(newest - oldest > 100, trace);
+    assert.ok(newest - oldest > 50, trace);
     const keys = Number((await cluster.send(1, ["DBSIZE"])).match(/\d+/)[0]);
     await shows(later.page, "#tiles", `Keys${Number((keys / 1000).toFixed(1))}k`);
     await shows(later.page, "#nodes", /its log: [1-9]/);
-    const memory = later.page.locator("#charts section", { hasText: /^Memory/ });
+    const memory = chartOf(later.page, "Memory");
     const legend = await memory.locator(".legend span").allTextContents();
     assert.deepEqual(
       legend.map((entry) => entry.split(" ")[0]),
@@ -278,17 +297,17 @@ test("a node with a password shows nothing without a login", async (t) => {
   await page.goto(`${cluster.url(1)}#key?name=k`);
   await logIn("wrong");
   await shows(page, "#login", "Wrong user or password");
-  assert.doesNotMatch(await page.locator("body").textContent(), /private|n1/);
+  assert.doesNotMatch(await page.locator("body").textContent(), /private|(?<!mi)n1/);
   await photograph(page, "login");
   await logIn("sésame");
   await shows(page, "#key-details", "private");
   await page.getByRole("button", { name: "Log out" }).click();
   await page.getByLabel("Password").waitFor();
-  assert.doesNotMatch(await page.locator("body").textContent(), /private|n1/);
+  assert.doesNotMatch(await page.locator("body").textContent(), /private|(?<!mi)n1/);
   assert.deepEqual(problems, []);
 });
 
-test("the key browser obeys the rights of the user", async (t) => {
+test("a user sees the names of only those keys that it may read", async (t) => {
   const cluster = await Cluster.start(1, ["--requirepass=word"]);
   t.after(() => cluster.stop());
   await until("the users are created", async () => {
@@ -297,9 +316,11 @@ test("the key browser obeys the rights of the user", async (t) => {
       ["AUTH", "word"],
       ["ACL", "SETUSER", "shop", "on", ">word", "~shop:*", "+@all"],
       ["ACL", "SETUSER", "blind", "on", ">word", "~*", "+@all", "-scan"],
+      ["CONFIG", "SET", "slowlog-log-slower-than", "0"],
       ["MSET", "shop:1", "x", "payroll:1", "y"],
+      ["CONFIG", "SET", "slowlog-log-slower-than", "1000000"],
     );
-    return replies === "+OK\r\n".repeat(5);
+    return replies === "+OK\r\n".repeat(7);
   });
   for (const [user, status, keys] of [
     ["shop", "1 key in all", ["shop:1"]],
@@ -311,7 +332,21 @@ test("the key browser obeys the rights of the user", async (t) => {
     await page.getByRole("button", { name: "Log in" }).click();
     await page.getByRole("link", { name: "Keys" }).click();
     await shows(page, "#key-list", status);
-    assert.deepEqual(await page.locator("#key-list a").allTextContents(), keys);
+    await shows(page, "#key-tree", status);
+    for (const id of ["#key-list", "#key-tree"]) {
+      assert.deepEqual(await page.locator(`${id} a`).allTextContents(), keys);
+    }
+    await page.getByRole("link", { name: "Data" }).click();
+    await until("the hottest keys are shown", async () => {
+      await cluster.send(1, ["AUTH", "word"], ["MGET", "shop:1", "payroll:1"]);
+      return page.locator("#hot-keys").getByText("shop:1").count();
+    });
+    await shows(page, "#big-keys", "shop:1");
+    await shows(page, "#slowlog", "MSET");
+    for (const id of ["#hot-keys", "#big-keys", "#slowlog"]) {
+      const isNamed = (await page.locator(id).textContent()).includes("payroll");
+      assert.equal(isNamed, user === "blind", `${id} for ${user}`);
+    }
     assert.deepEqual(problems, []);
   }
 });
@@ -335,5 +370,188 @@ test("a denied command blanks only its own panel, and is not repeated", async (t
   await shows(page, "#keyspaces", "N=1 R=1 W=1");
   await until("a second round of polling", async () => samples > 1);
   assert.equal(denials, 1);
+  assert.deepEqual(problems, []);
+});
+
+test("keys are shown as a tree by prefix, a part at a time", async (t) => {
+  const users = Array.from({ length: 130 }, (_, at) => `shop:user:${at}`);
+  const keys = [...users, "shop:cart:1", "shop:cart:2", "shop:", "only:one:key", "plain"];
+  const { cluster, page, problems } = await openSingle(t, "#key", (cluster) =>
+    cluster.send(1, ...[...keys, `${MARKUP}:1`, `${MARKUP}:2`].map((key) => ["SET", key, key])),
+  );
+  const lines = () => page.locator("#key-tree .line:visible").allTextContents();
+  const branch = (name) => page.locator("#key-tree summary", { hasText: name });
+  await shows(page, "#key-tree", "137 keys in all");
+  assert.deepEqual(await lines(), [`${MARKUP}:2`, "shop:133", "only:one:key", "plain"]);
+  assert.equal(await page.locator("main script, main img").count(), 0);
+  await branch("shop:").click();
+  await branch("user:").waitFor();
+  assert.deepEqual((await lines()).slice(1, 5), ["shop:133", "cart:2", "user:130", "(empty)"]);
+  await branch("user:").click();
+  await page.getByRole("button", { name: "Show 30 more of 30" }).click();
+  assert.deepEqual(
+    (await lines()).slice(4, 134),
+    users.map((key) => key.slice("shop:user:".length)),
+  );
+  await page.locator("#key-tree").getByRole("link", { name: "129" }).click();
+  await shows(page, "#key-details pre", "shop:user:129");
+  await branch("user:").click();
+  await photograph(page, "tree");
+
+  const many = Array.from({ length: 15000 }, (_, at) => [`bulk:${at}`, "x"]);
+  await cluster.send(1, ["MSET", ...many.flat()]);
+  await page.locator("#key-name").fill("bulk");
+  await page.getByRole("button", { name: "List matches" }).click();
+  await shows(page, "#key-tree summary", /^1[\d.]+k\+$/);
+  await branch("bulk:").click();
+  await page.locator("#key-tree a").first().waitFor();
+  await page.getByRole("button", { name: "Search further" }).click();
+  await shows(page, "#key-tree", "15k keys in all");
+  assert.equal((await lines()).length, 101, "the prefix stays unfolded");
+  assert.deepEqual(problems, []);
+});
+
+test("a document folds, and shows a path that JSON.GET takes", async (t) => {
+  const items = Array.from({ length: 3000 }, (_, at) => ({ sku: `article-${at}`, count: at }));
+  const order = { id: 7, 'ship "to"': { "é.x": "Oslo" }, items, tags: [], paid: null };
+  const { cluster, page, problems } = await openSingle(t, "#key?name=order", (cluster) =>
+    cluster.send(1, ["JSON.SET", "order", "$", JSON.stringify(order)]),
+  );
+  const line = (text) => page.locator(".document .line", { hasText: text }).first();
+  const pathOf = async (text, value) => {
+    await line(text).click();
+    const path = await page.locator(".path").textContent();
+    const reply = await cluster.send(1, ["JSON.GET", "order", path]);
+    assert.equal(reply.split("\r\n")[1], JSON.stringify([value]), path);
+    return path;
+  };
+  await pathOf("Oslo", "Oslo");
+  assert.equal(await line("article").count(), 0, "a long array starts folded");
+  await line("3k elements").click();
+  assert.equal(await pathOf("article-1", "article-1"), "$.items[1].sku");
+  await shows(page, "#key-list", /^JSON$/);
+  await photograph(page, "folding");
+  await line('"items"').press("Enter");
+  await line("article-1").waitFor({ state: "hidden" });
+  assert.equal(await page.locator(".path").textContent(), "$.items");
+  await page.getByRole("link", { name: "Data" }).click();
+  await shows(page, "#big-keys", /^JSON$/);
+  assert.deepEqual(problems, []);
+});
+
+test("errors are named, and maxmemory does not change what Memory measures", async (t) => {
+  const { cluster, page, problems } = await openSingle(t, "");
+  const legend = (title) => chartOf(page, title).locator(".legend").textContent();
+  await until("both error codes have a rate", async () => {
+    await cluster.send(1, ["SET", "k", "v"], ["LPOP", "k"], ["EVALSHA", "0".repeat(40), "0"]);
+    return /^NOSCRIPT [1-9].*WRONGTYPE [1-9]/.test(await legend("Errors per second"));
+  });
+  const megabytes = async () => Number((await legend("Memory")).match(/^n1 ([\d.]+) MB/)?.[1]);
+  const before = await megabytes();
+  await shows(page, "#nodes", "process");
+  await cluster.send(1, ["CONFIG", "SET", "maxmemory", "100mb"]);
+  await shows(page, "#nodes tr:has-text('of 105 MB')", "data, of maxmemory");
+  assert.ok((await megabytes()) > 0.7 * before, `${await legend("Memory")} after ${before} MB`);
+  await chartOf(page, "Copies of keys").getByText("each replica").waitFor();
+  assert.deepEqual(problems, []);
+});
+
+test("each period shows its part of a day, and old repairs are not shown as recent", async (t) => {
+  const { page, problems } = await openSingle(t, "");
+  // A node that has run for a day: busy until two hours ago, when it also repaired 5,900 keys.
+  const [dayMs, busyMs, opened] = [86400e3, 79200e3, Date.now()];
+  const counters = (real, uptimeMs) => ({
+    ...real,
+    calls: Math.min(uptimeMs, busyMs),
+    metrics: {
+      ...real.metrics,
+      uptime_seconds: uptimeMs / 1000,
+      exchange_keys_differing_total: uptimeMs < busyMs ? 0 : 5900,
+    },
+  });
+  await page.route("**/api/commands", async (route) => {
+    const { commands } = route.request().postDataJSON();
+    const report = commands[0]?.[1];
+    if (report !== "STATS" && report !== "HISTORY") return route.fallback();
+    const response = await route.fetch({ postData: { commands: [["KV.REPORT", "STATS"]] } });
+    const [real, uptimeMs] = [(await response.json())[0].value.n1, dayMs + Date.now() - opened];
+    const ages = Array.from({ length: 288 }, (_, at) => dayMs - at * 300e3);
+    const past = ages.map((age) => ({ ...counters(real, uptimeMs - age), "age-ms": age }));
+    const n1 = report === "STATS" ? counters(real, uptimeMs) : past;
+    return route.fulfill({ json: [{ value: { n1 } }] });
+  });
+  await page.reload();
+  const commands = chartOf(page, "Commands per second");
+  await commands.getByText("10 min ago").waitFor();
+  for (const [name, hasLoad] of [
+    ["1 h", false],
+    ["24 h", true],
+  ]) {
+    await page.getByRole("button", { name, exact: true }).click();
+    await commands.getByText(`${name} ago`).waitFor();
+    assert.equal(await page.getByRole("button", { pressed: true }).textContent(), name);
+    assert.equal(await commands.getByText("1k", { exact: true }).count(), Number(hasLoad), name);
+  }
+  await photograph(page, "day");
+  await page.getByRole("link", { name: "Data" }).click();
+  await shows(page, "#repair td:has-text('5.9k since its start')", /^0 in the last 10 min/);
+  await page.unrouteAll({ behavior: "ignoreErrors" });
+  assert.deepEqual(problems, []);
+});
+
+test("the colours of twelve nodes are far apart, in light and dark", async (t) => {
+  const { page } = await openSingle(t, "");
+  for (const colorScheme of ["light", "dark"]) {
+    await page.emulateMedia({ colorScheme });
+    const colours = await page.evaluate(async () => {
+      const { nodeTone } = await import("./ring.js");
+      return Array.from({ length: 12 }, (_, at) => {
+        const probe = document.body.appendChild(document.createElement("i"));
+        probe.className = nodeTone(`n${at + 1}`);
+        probe.style.color = "oklab(from var(--tone) l a b)";
+        return getComputedStyle(probe).color.slice("oklab(".length, -1).split(" ").map(Number);
+      });
+    });
+    for (const [at, one] of colours.entries()) {
+      for (const [before, other] of colours.slice(0, at).entries()) {
+        const distance = Math.hypot(...one.map((part, axis) => part - other[axis]));
+        assert.ok(distance > 0.11, `n${before + 1} and n${at + 1}, ${colorScheme}: ${distance}`);
+      }
+    }
+  }
+});
+
+test("events name a damaged log, a flush, a restore and a disk at its limit", async (t) => {
+  const cluster = await Cluster.start(3, ["--layout=spread"]);
+  t.after(() => cluster.stop());
+  const { page, problems } = await open(t, cluster.url(1));
+  const fill = (size) => {
+    const value = () => randomBytes(size).toString("base64");
+    return cluster.send(1, ...Array.from({ length: 100 }, (_, at) => ["SET", `k${at}`, value()]));
+  };
+  await cluster.send(3, ["SET", "k", "to be damaged"], ["WAITAOF", "1", "2", "0"]);
+  await fill(100);
+  await cluster.kill(3, "SIGTERM");
+  for (const path of globSync(`${cluster.home}/n3/log/**/*.*`)) {
+    const content = readFileSync(path, "latin1");
+    if (content.includes("to be damaged")) {
+      writeFileSync(path, content.replace("to be damaged", "is now broken"), "latin1");
+    }
+  }
+  cluster.launch(3);
+  await shows(page, "#events", /^n3 has found the file log\/.* damaged/);
+  await until("all keys are flushed", async () =>
+    (await cluster.send(2, ["FLUSHALL"])).startsWith("+OK"),
+  );
+  await shows(page, "#events", "FLUSHALL was run");
+  await cluster.send(2, ["KV.RESTORE", "k", "v", "RAW"]);
+  await shows(page, "#events", "A restore or an import has begun");
+  for (const id of [1, 2, 3]) await cluster.send(id, ["CONFIG", "SET", "maxdisk", "4mb"]);
+  await fill(60000);
+  await shows(page, "#events", "n1 has reached maxdisk");
+  for (const id of [1, 2, 3]) await cluster.send(id, ["CONFIG", "SET", "maxdisk", "0"]);
+  await shows(page, "#events", "The disk of n1 takes writes again");
+  await shows(page, "#events", "has stopped writing keys");
+  await photograph(page, "events");
   assert.deepEqual(problems, []);
 });

@@ -21,7 +21,8 @@ import { toBinary } from "./format.js";
  *   vnodes: Vnode[], change: Change | null}} Ring
  * @typedef {{prefix: string, level: string, n: number, r: number, w: number, state: string,
  *   layout: string, policy?: string, home?: string, regions?: string}} Keyspace
- * @typedef {{calls: number, "latency-counts": number[], metrics: Record<string, number>}} Counters
+ * @typedef {{calls: number, "latency-counts": number[], metrics: Record<string, number>,
+ *   errors?: Record<string, number>}} Counters
  * @typedef {Counters & {version: string, "waits-for": string | null, unsettled: number[],
  *   "latency-bounds-ns": number[], "vnode-keys"?: Record<string, number>,
  *   "maxmemory-policy"?: string, "in-doubt"?: number}} Stats

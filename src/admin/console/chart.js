@@ -1,11 +1,11 @@
-// Line charts of the last minutes.
+// Line charts over a period that ends now.
 
 import { html, legend, svg } from "./dom.js";
 
-/** @typedef {{name: string, tone: string, values: (number | undefined)[]}} Series */
-
-/** How much history is kept. */
-export const WINDOW_MS = 600000;
+/**
+ * @typedef {{name: string, tone: string, values: (number | undefined)[]}} Series
+ * @typedef {{name: string, ms: number, times: number[]}} TimeAxis
+ */
 
 const [WIDTH, HEIGHT, LEFT, TOP, BOTTOM] = [380, 132, 52, 8, 112];
 
@@ -16,14 +16,12 @@ function roundUp(value) {
 }
 
 /**
- * A card with one line per series. `times` are in milliseconds, and unknown values leave gaps.
- * @type {(title: string, times: number[], series: Series[], format: import("./format.js").Format)
- *   => Node}
+ * A card with one line per series. `caption` says what is measured. Unknown values leave gaps.
+ * @type {(axis: TimeAxis, title: string, caption: string, series: Series[],
+ *   format: import("./format.js").Format) => Node}
  */
-export function chart(title, times, series, format) {
+export function chart({ name, ms: spanMs, times }, title, caption, series, format) {
   const now = times.at(-1) ?? 0;
-  // The axis grows with the history, so that a page that was just opened is not empty.
-  const spanMs = Math.max(30000, Math.ceil((now - times[0]) / 30000) * 30000);
   const highest = Math.max(
     ...series.map(({ values }) => Math.max(0, ...values.map((one) => one || 0))),
   );
@@ -48,13 +46,9 @@ export function chart(title, times, series, format) {
     { viewBox: `0 0 ${WIDTH + 2} ${HEIGHT}`, role: "img", "aria-label": title },
     ...grid,
     ...traces,
-    svg(
-      "text",
-      { x: LEFT, y: HEIGHT - 3 },
-      spanMs < 120000 ? `${spanMs / 1000} s ago` : `${spanMs / 60000} min ago`,
-    ),
+    svg("text", { x: LEFT, y: HEIGHT - 3 }, `${name} ago`),
     svg("text", { x: WIDTH, y: HEIGHT - 3, "text-anchor": "end" }, "now"),
   );
   const latest = legend(series.map((one) => [one.tone, one.name, format(one.values.at(-1))]));
-  return html("section.card", html("h2", title), picture, latest);
+  return html("section.card", html("h2", title), html("small", caption), picture, latest);
 }

@@ -2,7 +2,8 @@
 
 import { runOne } from "./api.js";
 import { badge, byId, html, note, panel, show, table } from "./dom.js";
-import { bytes, count, plural, seconds, sum, toText, UNKNOWN } from "./format.js";
+import { bytes, count, plural, seconds, sum, toText, typeName, UNKNOWN } from "./format.js";
+import { growthOf } from "./history.js";
 import { keyLink } from "./key.js";
 
 /**
@@ -13,6 +14,9 @@ import { keyLink } from "./key.js";
  */
 
 const ROWS_MAX = 10;
+
+/** The time over which repairs are counted. */
+const RECENT_MS = 600000;
 
 /** With more copies of keys than this, only the button starts a walk of all keys. */
 const AUTO_SCAN_KEYS_MAX = 1e6;
@@ -84,7 +88,7 @@ function renderKeyspaces(cluster) {
         const own = groups.filter(({ prefix }) => prefix === one.prefix);
         return [
           one.prefix ? html("code", toText(one.prefix)) : "All other keys",
-          badge({ linear: "c2", quorum: "c0" }[one.level] ?? "c1", one.level),
+          badge({ linear: "c7", quorum: "c0" }[one.level] ?? "c2", one.level),
           html(
             "div",
             `N=${one.n} R=${one.r} W=${one.w}`,
@@ -100,6 +104,17 @@ function renderKeyspaces(cluster) {
   );
 }
 
+/**
+ * A total never falls, so only its growth says how the node is doing now.
+ * @type {(node: string, metrics: Record<string, number>, name: string) => Node}
+ */
+const renderTotal = (node, metrics, name) =>
+  html(
+    "div",
+    `${count(growthOf(node, name, RECENT_MS))} in the last ${seconds(RECENT_MS / 1000)}`,
+    html("small", `${count(metrics[name])} since its start`),
+  );
+
 /** @type {(cluster: Cluster) => Node} */
 const renderRepair = ({ stats }) =>
   panel(stats, (all) =>
@@ -108,21 +123,19 @@ const renderRepair = ({ stats }) =>
         "Node",
         "Hints held",
         "Unsettled vnodes",
+        "Overdue tombstones",
         "Comparisons",
         "Keys found to differ",
         "Read repairs",
-        "Overdue tombstones",
       ],
       Object.entries(all).map(([node, { metrics: m }]) => [
         html("b", node),
         `${count(m.hints_keys)} (${bytes(m.hints_bytes)})`,
-        ...[
-          m.unsettled_vnodes,
-          m.exchanges_total,
-          m.exchange_keys_differing_total,
-          m.read_repairs_total,
-          m.overdue_tombstones,
-        ].map(count),
+        count(m.unsettled_vnodes),
+        count(m.overdue_tombstones),
+        renderTotal(node, m, "exchanges_total"),
+        renderTotal(node, m, "exchange_keys_differing_total"),
+        renderTotal(node, m, "read_repairs_total"),
       ]),
     ),
   );
@@ -147,7 +160,7 @@ function renderHotKeys(lists) {
     merged.set(id, { ...one, calls: one.calls + (merged.get(id)?.calls ?? 0) });
   }
   const top = [...merged.values()].sort((a, b) => b.calls - a.calls).slice(0, ROWS_MAX);
-  if (top.length === 0) return note("No key was used during the last sample.");
+  if (top.length === 0) return note("The last sample has no key that this user may read.");
   return table(
     ["Key", "Commands/s"],
     top.map((one) => [keyLink(one.key, one.db), count(one.calls)]),
@@ -160,12 +173,12 @@ function renderBigKeys(lists) {
     .flat()
     .sort((a, b) => b.bytes - a.bytes)
     .slice(0, ROWS_MAX);
-  if (top.length === 0) return note("There are no keys.");
+  if (top.length === 0) return note("There is no key that this user may read.");
   return html(
     "div",
     table(
       ["Key", "Type", "Stored size"],
-      top.map((one) => [keyLink(one.key, one.db), one.type, bytes(one.bytes)]),
+      top.map((one) => [keyLink(one.key, one.db), typeName(one.type), bytes(one.bytes)]),
     ),
     note("Stored sizes may be compressed, and may include metadata. A client reads other sizes."),
   );

@@ -34,7 +34,7 @@ export const inputById = (id) => /** @type {HTMLInputElement} */ (byId(id));
 
 /**
  * Makes `content` the only child of an element. What has not changed stays, with its selection,
- * focus and scroll position.
+ * focus and scroll position, so `content` must have no listeners.
  * @type {(id: string, content?: Node | null) => void}
  */
 export function show(id, content) {
@@ -52,6 +52,42 @@ function patch(old, next) {
   } else {
     old.replaceWith(next);
   }
+}
+
+/**
+ * A part that folds under its `summary`. Its content is built when it is first unfolded.
+ * @type {(summary: HTMLElement, isOpen: boolean, render: () => Node) => HTMLDetailsElement}
+ */
+export function fold(summary, isOpen, render) {
+  const details = /** @type {HTMLDetailsElement} */ (html("details", summary));
+  details.open = isOpen;
+  if (isOpen) details.append(render());
+  else details.addEventListener("toggle", () => details.append(render()), { once: true });
+  return details;
+}
+
+const PAGE_SIZE = 100;
+
+/**
+ * The first items, and a button for the next ones.
+ * @template T
+ * @param {T[]} items
+ * @param {(item: T, at: number) => Node} render
+ * @returns {HTMLElement}
+ */
+export function paged(items, render) {
+  const more = html("button.small");
+  const list = html("div", more);
+  let shown = 0;
+  const addPage = () => {
+    more.before(...items.slice(shown, shown + PAGE_SIZE).map((item) => render(item, shown++)));
+    const left = items.length - shown;
+    more.textContent = `Show ${Math.min(left, PAGE_SIZE)} more of ${left}`;
+    if (left === 0) more.remove();
+  };
+  more.addEventListener("click", addPage);
+  addPage();
+  return list;
 }
 
 /** @type {(text: string) => HTMLElement} */

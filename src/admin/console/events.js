@@ -12,7 +12,16 @@ const ROWS_MAX = 200;
 const SAME_EVENT_MS = 10000;
 
 /** @type {Record<string, string>} */
-const TONES = { failure: "bad", recovery: "good", membership: "info", election: "c2" };
+const TONES = {
+  failure: "bad",
+  recovery: "good",
+  membership: "info",
+  election: "c7",
+  flush: "warn",
+  restore: "info",
+  disk: "bad",
+  damage: "bad",
+};
 
 /** An election in one shard, and its keyspace. */
 const SHARD_ELECTION = /^n\d+ leads the linear (keyspace ".*"), shard \d+$/s;

@@ -8,6 +8,8 @@ function scaled(value, step, units) {
   if (value == null || Number.isNaN(value)) return UNKNOWN;
   let [rest, at] = [value, 0];
   for (; Math.abs(rest) >= 999.5 && at < units.length - 1; at++) rest /= step;
+  // A rare event must not read as none.
+  if (Math.abs(rest) < 0.1) return `${Number(rest.toPrecision(1))}${units[at]}`;
   return `${Number(rest.toFixed(Math.abs(rest) < 100 ? 1 : 0))}${units[at]}`;
 }
 
@@ -32,6 +34,12 @@ export function seconds(value) {
  */
 export const timeLeft = (ms) =>
   ms === -1 ? "never" : seconds(ms != null && ms >= 0 ? ms / 1e3 : null);
+
+/** The reply to TYPE for a JSON document. */
+export const DOCUMENT = "ReJSON-RL";
+
+/** @type {(type: string | undefined) => string} */
+export const typeName = (type) => (type === DOCUMENT ? "JSON" : (type ?? UNKNOWN));
 
 /** @type {(number: number, noun: string) => string} */
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;

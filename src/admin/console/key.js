@@ -1,15 +1,17 @@
 // The key view: one key's siblings, and each replica's version vector.
 
 import { runInDatabase } from "./api.js";
-import { badge, html, inputById, note, panel, show, table } from "./dom.js";
+import { renderDocument } from "./document.js";
+import { badge, byId, html, inputById, note, panel, table } from "./dom.js";
 import {
   bytes,
+  DOCUMENT,
   fromText,
-  indentJson,
   plural,
   timeLeft,
   toLines,
   toText,
+  typeName,
   UNKNOWN,
 } from "./format.js";
 import { nodeTone } from "./ring.js";
@@ -21,8 +23,6 @@ import { nodeTone } from "./ring.js";
  *   replicas: {node: string, state: string}[]}} Placement
  * @typedef {{values: unknown[], types: string[], clock: string}} Versions
  */
-
-const DOCUMENT = "ReJSON-RL";
 
 /** @type {Record<string, string>} */
 const LENGTH_COMMANDS = {
@@ -36,7 +36,7 @@ const LENGTH_COMMANDS = {
 };
 
 /** Larger values are not fetched whole. */
-const [SIZE_MAX, ELEMENTS_MAX, PREVIEW_SIZE] = [65536, 500, 2048];
+const [SIZE_MAX, DOCUMENT_SIZE_MAX, ELEMENTS_MAX, PREVIEW_SIZE] = [65536, 1 << 20, 500, 2048];
 
 /** @type {(name: string, db: number | string) => string} */
 export const keyAddress = (name, db) => `#key?${new URLSearchParams({ name, db: `${db}` })}`;
@@ -78,7 +78,7 @@ function renderSiblings({ values, types, clock }, copies) {
     return html(
       "div.sibling",
       html("small", by, isVisible && badge("good", "reads return this")),
-      html("pre", valueText(isDocument ? indentJson(`${value}`) : value)),
+      isDocument ? renderDocument(`${value}`) : html("pre", valueText(value)),
     );
   });
   const title = values.length > 1 ? `${values.length} siblings` : "Value";
@@ -124,7 +124,7 @@ async function renderKey(name, db) {
     value = panel(length, () => note("This key does not exist."));
   } else if (
     isText
-      ? length.value <= SIZE_MAX
+      ? length.value <= (isString ? SIZE_MAX : DOCUMENT_SIZE_MAX)
       : length.value <= ELEMENTS_MAX && !(memory.value > 8 * SIZE_MAX)
   ) {
     const [versions] = await ask(["KV.GET", key]);
@@ -140,7 +140,7 @@ async function renderKey(name, db) {
   const total = typeof length.value === "number" ? length.value : null;
   const size = isText || total === null ? bytes(total) : plural(total, "element");
   const facts = [
-    ["Type", type.value],
+    ["Type", typeName(type.value)],
     ["Size", size],
     ["Expires in", timeLeft(ttl.value)],
     ["Keyspace", placement.value && (toText(placement.value.keyspace) || "default")],
@@ -151,11 +151,8 @@ async function renderKey(name, db) {
   return html(
     "div.stack",
     html("section.card", html("h1", html("code", name)), html("div.facts", ...facts)),
-    html(
-      "div.pair",
-      html("section.card", value),
-      html("section.card", html("h2", "Replicas"), replicas),
-    ),
+    html("section.card", value),
+    html("section.card", html("h2", "Replicas"), replicas),
   );
 }
 
@@ -164,10 +161,11 @@ export async function showKey() {
   const address = location.hash;
   const query = new URLSearchParams(address.slice("#key?".length));
   const [name, db] = [query.get("name"), query.get("db") ?? "0"];
-  if (name === null) return show("key-details");
+  if (name === null) return byId("key-details").replaceChildren();
   [inputById("key-name").value, inputById("key-db").value] = [name, db];
   const details = await renderKey(name, db).catch((error) => note(error.message));
   if (location.hash !== address) return;
-  show("key-details", details);
-  scrollTo(0, 0);
+  byId("key-details").replaceChildren(details);
+  // The link that was chosen may be far below the details.
+  if (byId("key-details").getBoundingClientRect().top < 0) byId("lookup").scrollIntoView();
 }

@@ -1,14 +1,18 @@
 // Starts the console: the login, the tabs, and the polling that keeps the page live.
 
 import { hasLogin, LoginError, runOne, runPolled, setLogin } from "./api.js";
-import { listKeys, listKeysOnce, showMoreKeys } from "./browser.js";
+import { listKeys, showMoreKeys } from "./browser.js";
 import { compareReplicas, refreshActivity, scanKeys, showData } from "./data.js";
 import { byId, html, inputById, panel, show } from "./dom.js";
 import { renderEvents } from "./events.js";
 import { toText } from "./format.js";
 import { banner, renderHealth } from "./health.js";
+import { recordPast, recordStats } from "./history.js";
 import { keyAddress, showKey } from "./key.js";
-import { recordHistory, recordSample, showOverview } from "./overview.js";
+import { showOverview } from "./overview.js";
+import { KeyScan } from "./scan.js";
+import { growTree, showTree } from "./tree.js";
+import { offerPeriods } from "./trends.js";
 
 const VIEWS = ["overview", "data", "key"];
 const TOPOLOGY_COMMANDS = [["KV.STATUS"], ["KV.RING"], ["KV.KEYSPACE", "LIST"]];
@@ -21,6 +25,8 @@ let phase = "connecting";
 
 /** Why the node that serves this page gave no data; empty if it did. */
 let failure = "";
+
+let hasSearched = false;
 
 /** @type {() => string} */
 const currentView = () => VIEWS.find((view) => location.hash.startsWith(`#${view}`)) ?? "overview";
@@ -54,10 +60,18 @@ function render() {
 }
 
 /** @type {() => void} */
+function searchKeys() {
+  const scan = new KeyScan(inputById("key-db").value, inputById("key-name").value);
+  hasSearched = true;
+  listKeys(scan);
+  showTree(scan);
+}
+
+/** @type {() => void} */
 function openView() {
   render();
   if (phase !== "live" || currentView() !== "key") return;
-  listKeysOnce();
+  if (!hasSearched) searchKeys();
   showKey();
 }
 
@@ -94,13 +108,9 @@ async function refreshProblems() {
 /** @type {() => Promise<void>} */
 async function refreshStats() {
   const past = cluster.stats?.value ? {} : await runOne("KV.REPORT", "HISTORY");
+  if (past.value) recordPast(past.value, Date.now());
   cluster.stats = await runOne("KV.REPORT", "STATS");
-  const stats = cluster.stats.value;
-  if (stats) {
-    const boundsNs = Object.values(stats)[0]?.["latency-bounds-ns"] ?? [];
-    if (past.value) recordHistory(past.value, boundsNs);
-    recordSample(stats, boundsNs, performance.now());
-  }
+  if (cluster.stats.value) recordStats(cluster.stats.value, Date.now());
   render();
 }
 
@@ -134,13 +144,15 @@ byId("lookup").addEventListener("submit", (event) => {
 });
 byId("list").addEventListener("click", () => {
   location.hash = "#key";
-  listKeys();
+  searchKeys();
 });
 byId("more").addEventListener("click", showMoreKeys);
+byId("grow").addEventListener("click", growTree);
 byId("logout").addEventListener("click", () => location.reload());
 byId("scan").addEventListener("click", scanKeys);
 byId("compare").addEventListener("click", compareReplicas);
 addEventListener("hashchange", openView);
+offerPeriods(render);
 
 poll(700, () => phase !== "login", refreshTopology);
 poll(700, () => phase === "live", refreshProblems);
