@@ -11,14 +11,14 @@ import re
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from bench.client import Client, Command, call
 from bench.generators import LOAD_SECONDS_MAX, run
 from bench.measure import Rows, progress
 from bench.options import Options
 from bench.replay import Load, Operation, beside_valkey, replay
-from bench.servers import Servers, peer
+from bench.servers import AOF_WITHOUT_REWRITE, Servers, kvorum, peer
 
 # The job that runs each program.
 JOBS = {
@@ -36,6 +36,12 @@ JOBS = {
 LEFT_OUT = re.compile(
     rb"AUTH|CLIENT|COMMAND|CONFIG|ECHO|FLUSH\w+|HELLO|INFO|PING|QUIT|SELECT|\w*SUBSCRIBE|X\w+"
 )
+
+LEVELS = {
+    "linear": "--level linear",
+    "linear everysec": "--level linear --linear-fsync everysec",
+    "eventual": "",
+}
 
 MONITOR_LINE = re.compile(rb'\+[\d.]+ \[\d+ (\S+)\] (".*")\r\n')
 QUOTED = re.compile(rb'"((?:[^"\\]|\\.)*)"')
@@ -104,21 +110,34 @@ def load_of(name: str, path: pathlib.Path) -> Load:
     return Load(name, operations, fill=list(scripts.values()), keys=1, allows_errors=True)
 
 
-def replay_programs(options: Options, nodes: int) -> Rows:
+def replay_programs(options: Options, make_group: Callable[[], list[Servers]]) -> Rows:
     options.recordings.mkdir(parents=True, exist_ok=True)
     for name in filter(options.match.search, JOBS):
         path = options.recordings / f"{JOBS[name]}.monitor"
         if not path.exists():
             progress.show(f"installing and recording {name}")
             path.write_bytes(record(JOBS[name], peer(options, "valkey")))
-        yield from replay(options, beside_valkey(options, nodes), [load_of(name, path)])
+        yield from replay(options, make_group(), [load_of(name, path)])
 
 
 def one_node(options: Options) -> Rows:
     """The replayed traffic of Sidekiq, Celery, RQ and others, beside Valkey with AOF."""
-    return replay_programs(options, 1)
+    return replay_programs(options, lambda: beside_valkey(options, 1))
 
 
 def three_nodes(options: Options) -> Rows:
     """The replayed programs on three nodes, beside Valkey with two replicas and WAIT."""
-    return replay_programs(options, 3)
+    return replay_programs(options, lambda: beside_valkey(options, 3))
+
+
+def levels(options: Options) -> Rows:
+    """The replayed programs on three nodes at `linear` and `eventual`, beside Valkey and WAIT."""
+
+    def make_group() -> list[Servers]:
+        valkey = peer(options, "valkey", AOF_WITHOUT_REWRITE, 3)
+        group = [kvorum(options, name, flags, 3) for name, flags in LEVELS.items()]
+        for servers in group:
+            servers.baselines = [valkey]
+        return [*group, valkey]
+
+    return replay_programs(options, make_group)
