@@ -36,6 +36,9 @@ const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stal
      it is acknowledged. FSYNC everysec is faster, but the keyspace stops if a majority loses \
      power together (see kvorum cluster recover). Example:\n\n  \
      kvorum keyspace create lock: LEVEL linear N 3 FSYNC always\n\n\
+     WITH adds a prefix to such a keyspace, or to one with LAYOUT together, so that one script or \
+     transaction can use the keys of both:\n\n  \
+     kvorum keyspace create lock-signal: WITH lock:\n\n\
      POLICY takes the values of --maxmemory-policy. With POLICY noeviction for a job queue, or \
      POLICY allkeys-lru for a cache, both can share a cluster.\n\n\
     In a cluster with regions, HOME us coordinates the keys there, and HOME any in every region, \
@@ -50,7 +53,7 @@ pub(crate) fn keyspace_command() -> Command {
     let options = word(
         "option",
         "OPTION",
-        "LEVEL, N, R, W, LAYOUT, FSYNC, POLICY, HOME or REGIONS, each with a value; see below",
+        "LEVEL, N, R, W, LAYOUT, FSYNC, POLICY, HOME, REGIONS or WITH, each with a value; see below",
     )
     .num_args(1..);
     Command::new("keyspace")
@@ -115,14 +118,18 @@ fn run(what: &str, flags: &ArgMatches) -> io::Result<String> {
         "create" => {
             let mut warnings = Vec::from_iter(keyspace_advice::of_pattern(prefix));
             warnings.extend(keyspace_advice::of_creation(address, prefix, options));
-            warnings.extend(keyspace_advice::of_separation(address, prefix, options));
             warn_and_confirm(flags, &warnings)?;
         }
         "drop" => warn_and_confirm(flags, keyspace_advice::of_drop(address, prefix).as_slice())?,
         _ => {}
     }
-    let reply = call_with_retry(address, &words, PREFIX_MOVE_TIMEOUT)
-        .map_err(|why| keyspace_advice::explain(why, address, prefix, options))?;
+    let reply = match call_with_retry(address, &words, PREFIX_MOVE_TIMEOUT) {
+        Ok(reply) => reply,
+        Err(why) if keyspace_advice::is_repetition(&why, address, prefix, options) => {
+            return Ok("the keyspace exists already with these settings".to_owned());
+        }
+        Err(why) => return Err(keyspace_advice::explain(why, address, prefix, options)),
+    };
     if what == "create"
         && let Some(warning) = keyspace_advice::of_capping(address, prefix, options)
     {
@@ -151,11 +158,13 @@ fn format_reply(reply: &RespValue) -> String {
         let scope = text("home")
             .zip(text("regions"))
             .map_or(String::new(), |(home, regions)| format!("  home {home}, in {regions}"));
+        let primary = text("with").map_or(String::new(), |primary| format!("  with {primary}"));
         // Scripts wait for the bare word.
         let is_explained = state == "holds" && io::stdout().is_terminal();
         let state = if is_explained { "holds (in effect)" } else { &state };
         let contract = format!("{level:<8} N={n} R={r} W={w}");
-        let _ = writeln!(out, "{shown:<24} {contract}  {layout:<8}  {state}{policy}{scope}");
+        let _ =
+            writeln!(out, "{shown:<24} {contract}  {layout:<8}  {state}{policy}{scope}{primary}");
     }
     out.trim_end().to_owned()
 }

@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use kvorum_diagnosis::wording::keyspace_name;
+use kvorum_diagnosis::wording::{keyspace_name, shell_word};
 use kvorum_resp::value::RespValue;
 use kvorum_ring::contract::ConsistencyLevel;
 use kvorum_ring::prefix_move::MoveFailure;
@@ -14,8 +14,8 @@ use kvorum_transfer::connection::map_field;
 use super::client::Client;
 
 /// The options of `create`.
-pub(super) const OPTIONS: [&str; 9] =
-    ["level", "n", "r", "w", "layout", "fsync", "policy", "home", "regions"];
+pub(super) const OPTIONS: [&str; 10] =
+    ["level", "n", "r", "w", "layout", "fsync", "policy", "home", "regions", "with"];
 
 pub(super) const USAGE: &str = "Each option is a name and one value, as in `kvorum keyspace create \
     cart: LEVEL quorum N 3 REGIONS eu,us`. Nothing was done";
@@ -53,6 +53,11 @@ impl ListedKeyspace {
         ConsistencyLevel::from_name(self.bytes("level"))
     }
 
+    fn is_weaker_than(&self, other: &ListedKeyspace) -> bool {
+        self.level() < other.level()
+            || ["n", "w"].iter().any(|name| self.number(name) < other.number(name))
+    }
+
     fn describe(&self) -> String {
         let [n, r, w] = ["n", "r", "w"].map(|name| self.number(name));
         format!("level {} (N={n} R={r} W={w})", self.bytes("level").escape_ascii())
@@ -75,8 +80,7 @@ pub(super) fn of_drop(address: NodeAddress<'_>, prefix: &str) -> Option<String> 
     chain.retain(|one| prefix.as_bytes().starts_with(one.prefix()));
     let own = chain.pop().filter(|own| own.prefix() == prefix.as_bytes())?;
     let outer = chain.last()?;
-    let is_weaker = outer.level() < own.level()
-        || ["n", "w"].iter().any(|name| outer.number(name) < own.number(name));
+    let is_weaker = outer.is_weaker_than(&own);
     let outer_policy = chain.iter().map(|one| one.bytes("policy")).rfind(|it| !it.is_empty());
     let is_protected = own.bytes("policy") == b"noeviction" && outer_policy != Some(b"noeviction");
     let losses = [
@@ -96,14 +100,27 @@ fn option_value<'a>(options: &[&'a str], name: &str) -> Option<&'a str> {
     Some(options.as_chunks::<2>().0.iter().rfind(|option| option[0].eq_ignore_ascii_case(name))?[1])
 }
 
-/// A warning if `options` give the keys with `prefix` weaker guarantees than they have now.
-pub(super) fn of_creation(
-    address: NodeAddress<'_>,
-    prefix: &str,
-    options: &[&str],
-) -> Option<String> {
-    let mut all = ListedKeyspace::fetch(address).into_iter();
-    let outer = all.rfind(|one| prefix.as_bytes().starts_with(one.prefix()))?;
+/// The warnings before a keyspace is created.
+pub(super) fn of_creation(address: NodeAddress<'_>, prefix: &str, options: &[&str]) -> Vec<String> {
+    let all = ListedKeyspace::fetch(address);
+    let outer = all.iter().rfind(|one| prefix.as_bytes().starts_with(one.prefix()));
+    // A keyspace that exists is not changed.
+    let exists =
+        |one: &ListedKeyspace| one.prefix() == prefix.as_bytes() && one.bytes("state") != b"ending";
+    let Some(outer) = outer.filter(|one| !exists(one)) else { return Vec::new() };
+    let named = option_value(options, "with").map(str::as_bytes);
+    let weaker = match all.iter().find(|one| Some(one.prefix()) == named) {
+        Some(primary) => primary.is_weaker_than(outer).then(|| primary.describe()),
+        None => are_weaker(options, outer).then(|| options.join(" ")),
+    };
+    let old = outer.describe();
+    let weakening =
+        weaker.map(|new| format!("keys with prefix {prefix:?} will have {new} instead of {old}"));
+    weakening.into_iter().chain(of_separation(outer, prefix, options)).collect()
+}
+
+/// Whether `options` give weaker guarantees than the enclosing keyspace has.
+fn are_weaker(options: &[&str], outer: &ListedKeyspace) -> bool {
     let number = |name| option_value(options, name)?.parse::<i64>().ok();
     let level = match option_value(options, "level") {
         Some(name) => ConsistencyLevel::from_name(name.to_lowercase().as_bytes()),
@@ -111,28 +128,20 @@ pub(super) fn of_creation(
         None => number("r").or(number("w")).map(|_| ConsistencyLevel::Quorum),
     };
     let is_lower = |name| number(name).is_some_and(|asked| asked < outer.number(name));
-    let is_weaker =
-        level.is_some() && level < outer.level() || ["n", "r", "w"].into_iter().any(is_lower);
-    let (new, old) = (options.join(" "), outer.describe());
-    is_weaker.then(|| format!("keys with prefix {prefix:?} will have {new} instead of {old}"))
+    level.is_some() && level < outer.level() || ["n", "r", "w"].into_iter().any(is_lower)
 }
 
 /// A warning if `options` give the keys with `prefix` replicas of their own, so that requests which
 /// combine them with other keys no longer work.
-pub(super) fn of_separation(
-    address: NodeAddress<'_>,
-    prefix: &str,
-    options: &[&str],
-) -> Option<String> {
-    let mut all = ListedKeyspace::fetch(address).into_iter();
-    let outer = all.rfind(|one| prefix.as_bytes().starts_with(one.prefix()))?;
+fn of_separation(outer: &ListedKeyspace, prefix: &str, options: &[&str]) -> Option<String> {
     let is_linear = option_value(options, "level")?.eq_ignore_ascii_case("linear");
     (is_linear && outer.bytes("layout") == b"together").then(|| {
         format!(
             "a request that combines keys with prefix {prefix:?} and other keys will answer \
-             -CROSSSLOT, as the scripts of some lock libraries do. Every script or transaction \
-             with SCAN, KEYS or DBSIZE will fail, whatever its keys. A cluster that is started \
-             with --level linear has neither limit"
+             -CROSSSLOT; if a library has further prefixes, add each with `kvorum keyspace create \
+             PREFIX WITH {}`. Every script or transaction with SCAN, KEYS or DBSIZE will fail, \
+             whatever its keys. A cluster that is started with --level linear has neither limit",
+            shell_word(prefix.as_bytes())
         )
     })
 }
@@ -148,6 +157,33 @@ pub(super) fn of_capping(
         ListedKeyspace::fetch(address).into_iter().find(|it| it.prefix() == prefix.as_bytes())?;
     (own.number("n") < asked).then(|| {
         format!("too few members for N={asked}: until more join, it has {}", own.describe())
+    })
+}
+
+/// Whether `create` has failed only because the keyspace exists with the settings of `options`.
+pub(super) fn is_repetition(
+    why: &io::Error,
+    address: NodeAddress<'_>,
+    prefix: &str,
+    options: &[&str],
+) -> bool {
+    // The error names the contract as it was created; the list shows what is in effect now.
+    let why = why.to_string().to_lowercase();
+    let Some((_, contract)) = why.split_once("the keyspace already exists with") else {
+        return false;
+    };
+    let has = |word: String| contract.split([' ', ':']).any(|it| it.eq_ignore_ascii_case(&word));
+    let all = ListedKeyspace::fetch(address);
+    let Some(own) = all.iter().find(|one| one.prefix() == prefix.as_bytes()) else { return false };
+    OPTIONS.into_iter().all(|name| match (name, option_value(options, name)) {
+        ("fsync", None) if option_value(options, "level").is_some() => {
+            !has("fsync=everysec".into())
+        }
+        (_, None) => true,
+        ("n" | "r" | "w" | "fsync", Some(value)) => has(format!("{name}={value}")),
+        ("level", Some(value)) => has(format!("({value})")),
+        ("with", Some(value)) => own.bytes(name) == value.as_bytes(),
+        (_, Some(value)) => own.bytes(name).eq_ignore_ascii_case(value.as_bytes()),
     })
 }
 
@@ -182,7 +218,7 @@ fn misplaced_word(options: &[&str]) -> Option<String> {
 fn occupied_prefix(address: NodeAddress<'_>, prefix: &str, options: &[&str]) -> String {
     let needs_own_replicas = |[option, value]: &&[&str; 2]| {
         let is = |word: &str, name: &str| word.eq_ignore_ascii_case(name);
-        ["n", "layout", "home", "regions"].iter().any(|name| is(option, name))
+        ["n", "layout", "home", "regions", "with"].iter().any(|name| is(option, name))
             || is(option, "level") && is(value, "linear")
     };
     let (pairs, _) = options.as_chunks();

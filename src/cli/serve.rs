@@ -311,6 +311,7 @@ fn open_node(
         transition_contract: settings.contract_also(),
         request_timeout_ms: u32::try_from(settings.request_timeout.as_millis()).unwrap_or(u32::MAX),
         accept_damage: settings.accept_damage,
+        holds_upgrade: settings.hold_upgrade,
         stream_backlog: BacklogLimits {
             bytes_max: settings.stream_backlog_size,
             age_ms_max: settings.stream_backlog_age.as_millis() as u64,

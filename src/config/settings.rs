@@ -125,6 +125,8 @@ pub struct Settings {
     pub set_aside_days: u64,
     /// A member that is unreachable for this long is removed; zero disables that.
     pub remove_lost_after: Duration,
+    /// Whether an upgrade stays open, so that it can be rolled back.
+    pub hold_upgrade: bool,
     /// Memory limit for keys, values and tables, in bytes; 0 means no limit.
     pub maxmemory: u64,
     /// Which keys of the default keyspace may be evicted.
@@ -489,6 +491,11 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              later",
         read: |to, text| set(&mut to.vnodes, vnode_count(text)),
         print: |of| of.vnodes.to_string(), ..CLUSTER },
+    SettingDescriptor { name: "hold-upgrade", value: "yes|no", default: Value("no"), is_mutable: true,
+        help: "Keep an upgrade open, so that it can be rolled back. It becomes final once every \
+             member runs the new release and none has this setting",
+        read: |to, text| set(&mut to.hold_upgrade, yes_no(text)),
+        print: |of| yes_or_no(of.hold_upgrade), ..CLUSTER },
 
     SettingDescriptor { name: "layout", value: "HOW", default: Described("together for up to N members, else spread"),
         help: "together: a single coordinator, like standalone Redis; a transaction, script or \

@@ -195,7 +195,7 @@ fn describe_groups(
 ) -> (String, Vec<KeyspaceOutage>) {
     let prefixes: BTreeSet<&[u8]> = groups.iter().map(|(group, _)| &group.prefix[..]).collect();
     let names: Vec<String> = prefixes.iter().map(|prefix| keyspace_name(prefix)).collect();
-    let outages = lacking_replicas(facts, &|keyspace| prefixes.contains(&keyspace.prefix[..]));
+    let outages = lacking_replicas(facts, &|one| prefixes.contains(&one.first_prefix[..]));
     (format!("{} (level linear)", names.join(", ")), outages)
 }
 

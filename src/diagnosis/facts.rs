@@ -97,6 +97,8 @@ pub struct RegionFacts {
 pub struct KeyspaceFacts {
     /// Empty for the default keyspace.
     pub prefix: Vec<u8>,
+    /// The prefix that names its groups, which differs if this is a further one.
+    pub first_prefix: Vec<u8>,
     /// The number of vnodes in its ring.
     pub vnodes: u16,
     /// How many of them have no reachable coordinator or leader.

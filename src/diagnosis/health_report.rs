@@ -12,11 +12,12 @@
 //!  │ restored keys v │ unreadable keys v │ v × (database v │ unreadable key s)
 //!  │ damage in use u8 │ hours since the last scrub + 1 v │ is low on space u8 │ log bytes v
 //!  │ page file bytes v │ release s │ client port is open u8 │ peer port is open u8
-//!  │ looks like a cluster u8 │ Redis's dump s │ systemd unit s
+//!  │ looks like a cluster u8 │ Redis's dump s │ systemd unit s │ holds an upgrade u8
+//!  │ outsiders: v × u16
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields. 0.3.0 sends none of the last six lines.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last seven lines.
 
 use std::collections::BTreeSet;
 
@@ -100,6 +101,10 @@ pub struct HealthReport {
     pub looks_like_cluster: bool,
     /// The path of an RDB file that Redis has left in its directory.
     pub redis_dump: Option<String>,
+    /// Whether it keeps an upgrade from becoming final.
+    pub holds_upgrade: bool,
+    /// The nodes that have lately tried to link with it as initial members, and are none.
+    pub outsiders: BTreeSet<NodeId>,
     /// The systemd unit that runs it.
     pub systemd_unit: Option<String>,
 }
@@ -199,6 +204,8 @@ impl HealthReport {
         }
         put_text(self.redis_dump.as_deref(), &mut out);
         put_text(self.systemd_unit.as_deref(), &mut out);
+        out.put_u8(self.holds_upgrade.into());
+        put_nodes(&self.outsiders, &mut out);
         out
     }
 
@@ -247,6 +254,8 @@ impl HealthReport {
             looks_like_cluster: !at.is_empty() && at.u8()? != 0,
             redis_dump: if at.is_empty() { None } else { decode_text(at)? },
             systemd_unit: if at.is_empty() { None } else { decode_text(at)? },
+            holds_upgrade: !at.is_empty() && at.u8()? != 0,
+            outsiders: if at.is_empty() { BTreeSet::new() } else { decode_nodes(at)? },
         })
     }
 }
@@ -364,6 +373,8 @@ mod tests {
             is_peer_port_open: false,
             looks_like_cluster: true,
             redis_dump: Some("/data/dump.rdb".to_owned()),
+            holds_upgrade: true,
+            outsiders: BTreeSet::from([NodeId(5)]),
             systemd_unit: Some("kvorum".to_owned()),
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),

@@ -42,6 +42,7 @@ fn cluster(regions: &str) -> ClusterFacts {
     let names: BTreeSet<&str> = regions.split(' ').filter(|name| *name != "default").collect();
     let keyspace = |prefix: &str| KeyspaceFacts {
         prefix: prefix.into(),
+        first_prefix: prefix.into(),
         vnodes: 4,
         replicas: nodes(&[1, 2, 3]),
         ..KeyspaceFacts::default()
@@ -280,14 +281,19 @@ fn unsafe_settings_name_their_members() {
     report(&mut facts, 2).redis_dump = Some("/a b/dump.rdb".to_owned());
     report(&mut facts, 3).release = Some("0.4.0".to_owned());
     report(&mut facts, 3).looks_like_cluster = true;
+    report(&mut facts, 3).holds_upgrade = true;
     let expected = [
         "n1 n3 accept clients from other machines without a password.",
         "n2 accepts any machine as a peer.",
         "Redis's '/a b/dump.rdb' on n2 is outdated.",
         "The members run different releases: 0.3.0 on n1 n2, 0.4.0 on n3.",
+        "n3 holds the upgrade open.",
     ];
     assert_eq!(Vec::from_iter(diagnose(&facts).into_iter().map(|it| it.summary)), expected);
     facts.members.drain(..2);
     (facts.voters, facts.replication_factor) = (nodes(&[3]), 1);
-    assert_eq!(kinds(&facts), [ProblemKind::OpenPort, ProblemKind::LooksLikeCluster]);
+    assert_eq!(
+        kinds(&facts),
+        [ProblemKind::OpenPort, ProblemKind::UpgradeHeld, ProblemKind::LooksLikeCluster]
+    );
 }

@@ -12,7 +12,13 @@ use super::wording::{names, shell_word, subject};
 
 /// All problems of this module.
 pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
-    let problems = [few_copies(facts), mixed_releases(facts), lone_cluster_node(facts)];
+    let problems = [
+        few_copies(facts),
+        outsiders(facts),
+        mixed_releases(facts),
+        held_upgrade(facts),
+        lone_cluster_node(facts),
+    ];
     problems.into_iter().flatten().chain(open_ports(facts)).chain(redis_dumps(facts)).collect()
 }
 
@@ -40,6 +46,18 @@ fn few_copies(facts: &ClusterFacts) -> Option<Problem> {
     );
     let problem = Problem::new(ProblemKind::FewCopies, severity, summary).effect(effect);
     Some(problem.advice(step).advice("Or take regular backups, and keep them on another machine."))
+}
+
+/// The operator counts on copies that do not exist.
+fn outsiders(facts: &ClusterFacts) -> Option<Problem> {
+    let reported = facts.reports().flat_map(|(_, report)| report.outsiders.iter().copied());
+    let nodes = &BTreeSet::from_iter(reported) - &facts.nodes(|_| true);
+    (!nodes.is_empty()).then(|| {
+        let summary = format!("{} running, but cannot join.", subject(&nodes, "is", "are"));
+        Problem::new(ProblemKind::CannotJoin, Severity::Warning, summary)
+            .effect("Only the members of the first start belong in `members`.")
+            .advice("Stop it, empty its data directory, and start it with `--join` instead.")
+    })
 }
 
 fn open_ports(facts: &ClusterFacts) -> impl Iterator<Item = Problem> {
@@ -82,10 +100,36 @@ fn mixed_releases(facts: &ClusterFacts) -> Option<Problem> {
     let list = by_release.iter().map(|(release, nodes)| format!("{release} on {}", names(nodes)));
     let summary =
         format!("The members run different releases: {}.", Vec::from_iter(list).join(", "));
+    let advice = match holders(facts).is_empty() {
+        true => {
+            "Upgrade the others. The last restart rules out a rollback, unless an upgraded member \
+             has `hold-upgrade yes`."
+        }
+        false => "Upgrade the others, or roll back.",
+    };
     (by_release.len() > 1).then(|| {
         Problem::new(ProblemKind::MixedReleases, Severity::Info, summary)
             .effect("The fixes and features of the newer one hold once every member runs it.")
-            .advice("Finish the upgrade. The changelog says whether that rules out a rollback.")
+            .advice(advice)
+    })
+}
+
+fn holders(facts: &ClusterFacts) -> BTreeSet<NodeId> {
+    reporting(facts, |report| report.holds_upgrade)
+}
+
+fn held_upgrade(facts: &ClusterFacts) -> Option<Problem> {
+    let holders = holders(facts);
+    (!holders.is_empty()).then(|| {
+        let summary = format!("{} the upgrade open.", subject(&holders, "holds", "hold"));
+        let step = format!(
+            "To finish it, remove `hold-upgrade` from the settings of {}. Then restart there, or \
+             send `CONFIG SET hold-upgrade no`.",
+            names(&holders)
+        );
+        Problem::new(ProblemKind::UpgradeHeld, Severity::Info, summary)
+            .effect("A rollback stays possible. Features that would rule it out are off.")
+            .advice(step)
     })
 }
 

@@ -767,6 +767,9 @@ impl MetaGroup {
             MetaRequest::CreateInRegions(prefix, contract, layout, options) => possible(
                 self.base_document().with_keyspace_in(prefix, *contract, Some(*layout), options),
             ),
+            MetaRequest::AddPrefix(prefix, primary) => {
+                possible(self.base_document().with_further_prefix(prefix, primary))
+            }
             MetaRequest::Drop(prefix) => possible(self.base_document().without_keyspace(prefix)),
             MetaRequest::SetPolicy(prefix, policy) => {
                 possible(self.base_document().with_policy(prefix, *policy))

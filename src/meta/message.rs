@@ -10,6 +10,7 @@
 //!          │                       │ 7 set a policy: prefix s, policy u8
 //!          │                       │ 8 set the users: user document s   or   9: user delta s
 //!          │                       │ 10 create in regions: prefix s, contract, layout u8, options
+//!          │                       │ 11 prefer: node u16   or   12 add a prefix: prefix s, primary s
 //!          │ 4 response: number u64 │ 0, epoch v   or   1, reason s
 //!          │ 7 recovery: amnesia u8 │ term v │ last: term v, index v │ epoch v
 //!          │ 8 log copy: the log, as on disk      (5 and 6: obsolete, from older builds)
@@ -56,6 +57,8 @@ pub enum MetaRequest {
     Create(Vec<u8>, Contract, Option<Layout>),
     /// The same in a keyspace ring, with a `HOME` or `REGIONS`.
     CreateInRegions(Vec<u8>, Contract, Layout, ScopeOptions),
+    /// Adds the first prefix to the keyspace of the second.
+    AddPrefix(Vec<u8>, Vec<u8>),
     /// Drops the keyspace of this prefix.
     Drop(Vec<u8>),
     /// Sets or clears the eviction policy of the keyspace of this prefix.
@@ -124,6 +127,11 @@ impl MetaRequest {
                 encode_layout(Some(*layout), out);
                 options.encode(out);
             }
+            MetaRequest::AddPrefix(prefix, primary) => {
+                out.put_u8(12);
+                out.put_bytes(prefix);
+                out.put_bytes(primary);
+            }
             MetaRequest::Drop(prefix) => {
                 out.put_u8(4);
                 out.put_bytes(prefix);
@@ -178,6 +186,7 @@ impl MetaRequest {
                 ScopeOptions::decode(at)?,
             )),
             11 => Ok(MetaRequest::Prefer(NodeId(at.u16()?))),
+            12 => Ok(MetaRequest::AddPrefix(at.bytes()?.to_vec(), at.bytes()?.to_vec())),
             _ => Err(WireError::Malformed("metadata request")),
         }
     }
@@ -344,6 +353,7 @@ mod tests {
             MetaMessage::Request(7, MetaRequest::Commit(ops)),
             MetaMessage::Request(8, MetaRequest::Abort),
             MetaMessage::Request(8, MetaRequest::Prefer(NodeId(2))),
+            MetaMessage::Request(8, MetaRequest::AddPrefix(b"m:".to_vec(), b"l:".to_vec())),
             MetaMessage::Layout(true),
             MetaMessage::Request(9, MetaRequest::Create(b"q:".to_vec(), Contract::default(), None)),
             MetaMessage::Request(

@@ -64,6 +64,24 @@ impl TopologyDocument {
         )
     }
 
+    /// The next version, which starts the prefix move that adds `prefix` to the keyspace `primary`.
+    ///
+    /// # Errors
+    /// The reason why the prefix cannot be added.
+    pub(super) fn with_further_prefix(
+        &self,
+        prefix: &[u8],
+        primary: &[u8],
+    ) -> Result<TopologyDocument, KeyspaceError> {
+        let before = self.idle_keyspaces()?;
+        before.check_new(prefix)?;
+        let primary = before.get(primary).ok_or(KeyspaceError::NotFound)?;
+        match primary.has_exclusive_ring() {
+            true => self.start_move(prefix, primary.contract, primary.ring),
+            false => Err(KeyspaceError::SharedRing),
+        }
+    }
+
     /// The next version, which drops a keyspace or starts the prefix move for that.
     ///
     /// # Errors

@@ -21,13 +21,14 @@ use kvorum_membership::incarnation::Incarnation;
 use kvorum_membership::lineage::Lineage;
 use kvorum_membership::lost_members::LostMembers;
 use kvorum_membership::resume_points::{DirectoryEnd, ResumePoints};
-use kvorum_peer::message::Message;
+use kvorum_peer::message::{Message, UpgradeStance};
 use kvorum_ring::topology::Epoch;
 use kvorum_runtime::host;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{block_in_place, spawn_blocking};
 use kvorum_runtime::time::sleep;
 use kvorum_runtime::{debug, error, warn};
+use kvorum_storage::node_state::state_file::RecordLevel;
 use kvorum_storage::node_state::user_files::UserFile;
 
 use super::cluster::Cluster;
@@ -42,6 +43,7 @@ use super::linear::files::GroupFiles;
 use super::repair::RepairService;
 use super::replication::Replication;
 use super::resume_history::ResumeHistory;
+use super::upgrade_hold::UpgradeHold;
 
 /// How often to look for what no handshake announces: a removed member, or a finished recovery.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,6 +58,7 @@ pub(super) struct DirectoryCheck {
     pub(super) replication: Arc<Replication>,
     pub(super) linear: Arc<LinearService>,
     pub(super) repair: Arc<RepairService>,
+    pub(super) upgrade: Arc<UpgradeHold>,
     /// Whether no other start can have used this one's lasting actor, once all members are linked.
     pub(super) is_actor_unique: AtomicBool,
     /// Whether the actors of earlier starts have become spares, or were given up.
@@ -144,6 +147,7 @@ impl DirectoryCheck {
 
     /// Handles a new link. The caller holds the `link_up_lock`.
     pub(super) fn on_link_up(&self, peer: MemberIndex) {
+        self.upgrade.on_link_up(peer);
         self.send_history(peer);
         self.send(peer, &Message::ResumePoints { body: &self.history.encode() });
         let fork = self.engine.node_state.lineage().fork;
@@ -272,6 +276,18 @@ impl DirectoryCheck {
         })
     }
 
+    /// The same for the stance of `peer` on an upgrade.
+    pub(super) fn on_upgrade_stance(&self, peer: MemberIndex, stance: UpgradeStance) -> bool {
+        self.handle_message(peer, || {
+            if stance == UpgradeStance::Finished {
+                document_gate::on_finished_elsewhere(&self.engine.node_state)?;
+            }
+            self.upgrade.on_stance(peer, stance);
+            self.review_record_level();
+            Ok(())
+        })
+    }
+
     /// The same for the resume points of `peer`.
     pub(super) fn on_resume_points(&self, peer: MemberIndex, body: &[u8]) -> bool {
         self.handle_message(peer, || {
@@ -317,11 +333,7 @@ impl DirectoryCheck {
         if !self.cluster.histories.is_persisted() {
             self.publish_history();
         }
-        if let Some(level) = document_gate::due_level(state, &self.cluster, &self.replication)
-            && let Err(why) = state.allow(level)
-        {
-            debug!(%why, "cannot persist the members' capabilities; JSON writes wait for that");
-        }
+        self.review_record_level();
         // Checked first: it must be seen that a removal is what has linked all members.
         let are_all_linked = self.are_all_linked();
         if let Err(why) = self.review_removals() {
@@ -346,6 +358,20 @@ impl DirectoryCheck {
         {
             debug!(%why, "cannot persist the cluster's lineage; tombstones wait for that");
         }
+    }
+
+    fn due_record_level(&self) -> Option<RecordLevel> {
+        let state = &self.engine.node_state;
+        document_gate::due_level(state, &self.cluster, &self.replication, &self.upgrade)
+    }
+
+    fn review_record_level(&self) {
+        if let Some(level) = self.due_record_level()
+            && let Err(why) = self.engine.node_state.allow(level)
+        {
+            debug!(%why, "cannot persist the members' capabilities; JSON writes wait for that");
+        }
+        self.upgrade.announce();
     }
 
     fn are_all_linked(&self) -> bool {
@@ -378,8 +404,7 @@ impl DirectoryCheck {
     fn is_settled(&self) -> bool {
         self.history.is_persisted()
             && self.cluster.histories.is_persisted()
-            && document_gate::due_level(&self.engine.node_state, &self.cluster, &self.replication)
-                .is_none()
+            && self.due_record_level().is_none()
             && self.engine.node_state.lineage().is_intact()
             && self.engine.actor() == self.checked_actor()
             && !self.can_check_pool()

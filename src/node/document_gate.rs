@@ -3,8 +3,8 @@
 //!
 //! 0.2.0 gets no link here, but a peer of 0.3.0 may pass writes on to it. So a node allows documents
 //! once it has seen every member. It allows patches once it is linked to every member, all read
-//! them, and all agree on who the members are; until then it writes whole documents. It also allows
-//! what a peer allows already.
+//! them, all agree on who the members are, and none [holds the upgrade](crate::upgrade_hold); until
+//! then it writes whole documents. It also allows what a peer allows already.
 //!
 //! Each step of a cluster is final. It is first written to the node's state file, in a format that the earlier
 //! release refuses, and that release gets no link afterwards.
@@ -17,6 +17,12 @@ use kvorum_storage::node_state::state_file::RecordLevel;
 use super::cluster::Cluster;
 use super::cluster::capabilities::{Capabilities, Capability};
 use super::replication::Replication;
+use super::upgrade_hold::UpgradeHold;
+
+/// Handles the news that a peer has finished the upgrade.
+pub(super) fn on_finished_elsewhere(state: &NodeState) -> io::Result<()> {
+    state.allow(RecordLevel::LATEST)
+}
 
 /// Handles the start of a member that has no data. What it has decided alone binds no cluster.
 pub(super) fn on_empty_start(state: &NodeState) -> io::Result<()> {
@@ -33,10 +39,11 @@ pub(super) fn due_level(
     state: &NodeState,
     cluster: &Cluster,
     replication: &Replication,
+    hold: &UpgradeHold,
 ) -> Option<RecordLevel> {
     let are_patches_read = replication.do_all_support(Capability::DocumentPatches);
-    let level = if are_patches_read && cluster.is_topology_confirmed() {
-        RecordLevel::DocumentPatches
+    let level = if are_patches_read && cluster.is_topology_confirmed() && hold.do_all_consent() {
+        RecordLevel::LATEST
     } else if replication.unseen_member().is_none() {
         RecordLevel::Documents
     } else {

@@ -7,11 +7,12 @@
 use std::net::IpAddr;
 
 use crate::cluster::address_discovery::GossipHello;
+use kvorum_base::id::NodeId;
 use kvorum_peer::address_book::AddressHint;
 use kvorum_peer::identity::RemoteIdentity;
 use kvorum_peer::inbox::GossipHelloOutcome;
 use kvorum_ring::member::{Address, Member};
-use kvorum_ring::topology::Topology;
+use kvorum_ring::topology::{Epoch, Topology};
 use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::{debug, warn};
 
@@ -56,11 +57,17 @@ impl Node {
     }
 
     /// Handles the hello of a node that this node's topology does not list.
-    pub(super) fn on_unknown_node(&self, payload: &[u8]) {
-        let peers = Vec::from_iter(self.cluster.peers().map(|peer| self.cluster.routes.node(peer)));
-        if let Ok(GossipHello { lists_receiver: true, epoch, own, history, .. }) =
+    pub(super) fn on_unknown_node(&self, node: NodeId, payload: &[u8]) {
+        let Ok(GossipHello { lists_receiver: true, epoch, own, history, .. }) =
             GossipHello::decode(payload)
-            && epoch > self.cluster.topology().epoch()
+        else {
+            return;
+        };
+        if epoch == Epoch(1) {
+            self.outsiders.record(node, self.cluster.monotonic_now());
+        }
+        let peers = Vec::from_iter(self.cluster.peers().map(|peer| self.cluster.routes.node(peer)));
+        if epoch > self.cluster.topology().epoch()
             && history.is_none_or(|claim| self.cluster.histories.admit_unknown(&claim, &peers))
         {
             let at = Address { host: own.host, port: own.client_port };

@@ -55,8 +55,8 @@ impl<'a> HealthProbe<'a> {
         HealthProbe { node, topology: node.cluster.topology() }
     }
 
-    /// This node's report, without what follows from its settings. It takes the locks of vnodes, and reads from
-    /// the disk unless that has stalled.
+    /// This node's report, without what follows from its settings. It takes the locks of vnodes,
+    /// and reads from the disk unless that has stalled.
     pub fn report(&self) -> HealthReport {
         let Node { cluster, engine, repair, linear, .. } = self.node;
         let (groups, limits) = (linear.views(), engine.data_limits());
@@ -102,6 +102,8 @@ impl<'a> HealthProbe<'a> {
             are_hints_nearly_full: self.node.metrics.hints_bytes.value() > hints_max,
             tombstones: repair.gc.tombstone_backlog().map(|backlog| backlog.to_string()),
             release: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            outsiders: self.node.outsiders.recent(cluster.monotonic_now()),
+            holds_upgrade: self.node.upgrade.is_holding(),
             log_error: engine.attached().iter().chain([engine]).find_map(|one| one.log_error()),
             is_low_on_space: cluster.routes.is_low_on_space(cluster.routes.me()),
             log_bytes: files.log_bytes,
@@ -255,7 +257,7 @@ impl<'a> HealthProbe<'a> {
             })
         });
         let regions = node.region_statuses(&statuses).into_iter();
-        // A node that has stepped down has closed its links, so its routes say nothing of the others.
+        // A node that has stepped down has closed its links, so its routes say nothing of others.
         let has_routes = !node.cluster.disk.status().has_stepped_down();
         let mut groups = node.linear.views();
         groups.retain(|group| has_routes && group.leader.is_none());
@@ -305,6 +307,7 @@ impl<'a> HealthProbe<'a> {
         replicas.retain(|node| scope.is_none_or(|scope| scope.allows(topology.region_of(*node))));
         KeyspaceFacts {
             prefix: prefix.to_vec(),
+            first_prefix: topology.keyspaces().first_prefix(prefix).to_vec(),
             vnodes: vnodes.clone().count() as u16,
             uncoordinated: vnodes.filter(is_uncoordinated).count() as u16,
             replicas,

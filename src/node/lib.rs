@@ -43,6 +43,7 @@ mod gossip;
 mod gossip_hello;
 pub mod health;
 pub mod linear;
+mod outsiders;
 mod peer_handler;
 pub mod pubsub;
 mod read_reports;
@@ -57,6 +58,7 @@ pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod topology;
+mod upgrade_hold;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -100,6 +102,7 @@ use repair::RepairService;
 use replication::Replication;
 use request::Executor;
 use topology::TopologyService;
+use upgrade_hold::UpgradeHold;
 
 /// Interval between checks for timeouts and expired keys.
 const TICK: Duration = Duration::from_millis(50);
@@ -132,9 +135,12 @@ pub struct Node {
     directory_check: Arc<directory_check::DirectoryCheck>,
     /// A node that is not in this node's topology but has a later one, and the epoch of that.
     pub unknown_member: tokio::sync::watch::Sender<Option<(Address, Epoch)>>,
+    outsiders: outsiders::Outsiders,
     regions: Arc<regions::RegionService>,
     /// Applies `maxmemory` and `maxdisk`.
     pub limiter: Arc<DataLimiter>,
+    /// Applies `hold-upgrade`.
+    pub upgrade: Arc<UpgradeHold>,
     /// Changes the members, keyspaces and users.
     pub topology: Arc<TopologyService>,
     /// Its parts of the running backups.
@@ -183,6 +189,8 @@ impl Node {
         linear.prepare(&cluster.topology());
         let regions = regions::RegionService::new(&executor, &repair);
         let limiter = Arc::new(DataLimiter::new(&executor, &repair));
+        let upgrade =
+            Arc::new(UpgradeHold::new(&engine, &cluster, &replication, options.holds_upgrade));
         let topology =
             TopologyService::new(&executor, &linear, &repair, &regions, &limiter, options);
         Arc::new(Node {
@@ -192,14 +200,17 @@ impl Node {
                 replication: replication.clone(),
                 linear: linear.clone(),
                 repair: repair.clone(),
+                upgrade: upgrade.clone(),
                 is_actor_unique: AtomicBool::new(false),
                 is_pool_checked: AtomicBool::new(false),
                 history: resume_history::ResumeHistory::default(),
                 lost_members: Default::default(),
             }),
             unknown_member: tokio::sync::watch::Sender::new(None),
+            outsiders: outsiders::Outsiders::default(),
             regions,
             limiter,
+            upgrade,
             topology: Arc::new(topology),
             backups: Arc::new(backup::Backups::new(&executor, &linear, &repair)),
             busy: busy_detector::BusyDetector::new(),

@@ -359,8 +359,8 @@ impl PeerHandler for NodePeerHandler {
         self.node.on_gossip_hello(peer, from, said)
     }
 
-    fn on_unknown_node(&self, payload: &[u8]) {
-        self.node.on_unknown_node(payload);
+    fn on_unknown_node(&self, node: NodeId, payload: &[u8]) {
+        self.node.on_unknown_node(node, payload);
     }
 
     fn on_peer_moved(&self, peer: NodeId, at: &str) {
@@ -593,6 +593,9 @@ impl Node {
             Message::ReadReport { reads } => record_report(&self.executor, reads, batch.now),
             Message::Fork { fork, is_new } => {
                 reader.is_void = !self.directory_check.on_fork(peer, fork, is_new);
+            }
+            Message::Upgrade { stance } => {
+                reader.is_void = !self.directory_check.on_upgrade_stance(peer, stance);
             }
             Message::History { body } => {
                 reader.is_void = !self.directory_check.on_history(peer, body);

@@ -50,6 +50,7 @@ fn create_node(node: NodeId, dir: &Path) -> Arc<Node> {
         transition_contract: None,
         request_timeout_ms: 1000,
         accept_damage: false,
+        holds_upgrade: false,
         stream_backlog: Default::default(),
         segment_size: 1 << 20,
         exchange_interval_ms: 1000,

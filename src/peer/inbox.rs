@@ -80,7 +80,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// An authenticated node that is no peer has sent this gossip handshake payload.
-    fn on_unknown_node(&self, _payload: &[u8]) {}
+    fn on_unknown_node(&self, _node: NodeId, _payload: &[u8]) {}
 
     /// The gossip handshake payload for `to` (at most `HANDSHAKE_PAYLOAD_MAX` bytes), which is sent
     /// even to non-members. `address` is the address being tried, if that is not the peer's primary

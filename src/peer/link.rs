@@ -519,7 +519,7 @@ async fn accept_handshake(
         // Older versions send no gossip payload and would not understand ours.
         if !peer.payload.is_empty() {
             peer.accept(socket, &introduction()).await?;
-            shared.inbox.on_unknown_node(&peer.payload);
+            shared.inbox.on_unknown_node(remote.node, &peer.payload);
         }
         return Err(HandshakeError::UnknownNode(remote.node));
     };

@@ -13,6 +13,9 @@
 //! This holds for keys that stay in their ring. Another N or layout needs a [prefix
 //! move](super::prefix_move).
 //!
+//! A keyspace with a ring to itself can get *further prefixes*, so that one request can use the keys
+//! of all. Each is stored as a younger keyspace with the same ring and contract.
+//!
 //! Invariant: keyspaces are unique and sorted by prefix, so each precedes all that are nested in
 //! it.
 
@@ -23,6 +26,7 @@ use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::keyspace_ring::{KeyspaceRing, Ring, decode_ring};
+use super::layout::Layout;
 use super::prefix_move::PrefixMove;
 use super::region::RegionError;
 
@@ -53,6 +57,18 @@ pub struct Keyspace {
     pub policy: Option<EvictionPolicy>,
 }
 
+impl Keyspace {
+    /// Whether no other keyspace gets its ring by asking for the same settings.
+    pub fn has_exclusive_ring(&self) -> bool {
+        self.is_linear() || self.ring.is_some_and(|ring| ring.layout() == Layout::Together)
+    }
+
+    /// Whether its level is `linear`.
+    pub fn is_linear(&self) -> bool {
+        self.contract.is_some_and(|contract| contract.linear_fsync().is_some())
+    }
+}
+
 /// All keyspaces of a cluster, sorted by prefix.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Keyspaces(Vec<Keyspace>);
@@ -74,6 +90,10 @@ pub enum KeyspaceError {
     NoVnodesLeft,
     /// Earlier changes have not settled yet.
     Unsettled,
+    /// The keyspace that is to get a further prefix shares its ring with others anyway.
+    SharedRing,
+    /// The `linear` keyspace still has this further prefix.
+    HasFurtherPrefix(Vec<u8>),
     /// Its `HOME` or `REGIONS` cannot work.
     Regions(RegionError),
 }
@@ -93,6 +113,13 @@ impl fmt::Display for KeyspaceError {
                 write!(f, "the keyspace already exists with {contract}: drop it first")
             }
             KeyspaceError::NotFound => f.write_str("there is no keyspace with this prefix"),
+            KeyspaceError::SharedRing => f.write_str(
+                "WITH needs a keyspace with LEVEL linear or LAYOUT together. Others share their \
+                 replicas anyway: create this prefix with the same options",
+            ),
+            KeyspaceError::HasFurtherPrefix(prefix) => {
+                write!(f, "drop its further prefix \"{}\" first", prefix.escape_ascii())
+            }
             KeyspaceError::NoVnodesLeft => f.write_str(
                 "no vnodes are left for another N or LAYOUT: use the N (and HOME and REGIONS) of \
                  an existing or dropped spread keyspace",
@@ -115,6 +142,36 @@ impl Keyspaces {
     /// The keyspace of a key; `None` for the default one.
     pub fn of(&self, key: &[u8]) -> Option<&Keyspace> {
         self.0.iter().rev().find(|one| key.starts_with(&one.prefix))
+    }
+
+    /// The keyspace with exactly this prefix, unless it is being dropped.
+    pub fn get(&self, prefix: &[u8]) -> Option<&Keyspace> {
+        self.of(prefix).filter(|one| one.prefix == prefix && one.contract.is_some())
+    }
+
+    /// The innermost of the older keyspaces that enclose `one`; `None` for the default one.
+    pub fn older_enclosing(&self, one: &Keyspace) -> Option<&Keyspace> {
+        self.older_than(one).rfind(|other| one.prefix.starts_with(&other.prefix))
+    }
+
+    /// The keyspace of which `one` is a further prefix, if it is one.
+    pub fn primary_of(&self, one: &Keyspace) -> Option<&Keyspace> {
+        let is_nested = self.older_enclosing(one).is_some_and(|outer| outer.ring == one.ring);
+        if !one.has_exclusive_ring() || is_nested && !one.is_linear() {
+            return None;
+        }
+        let is_alike = |other: &&Keyspace| (other.ring, other.contract) == (one.ring, one.contract);
+        self.older_than(one).filter(is_alike).min_by_key(|other| other.since)
+    }
+
+    /// The prefix by which the groups of a keyspace are named, given any of its prefixes.
+    pub fn first_prefix<'a>(&'a self, prefix: &'a [u8]) -> &'a [u8] {
+        self.get(prefix).and_then(|one| self.primary_of(one)).map_or(prefix, |one| &one.prefix)
+    }
+
+    fn older_than(&self, one: &Keyspace) -> impl DoubleEndedIterator<Item = &Keyspace> + use<'_> {
+        let since = one.since;
+        self.0.iter().filter(move |other| other.since < since && other.contract.is_some())
     }
 
     /// The ring of a key.
@@ -283,6 +340,11 @@ impl Keyspaces {
         let index = self.position(prefix).map_err(|_| KeyspaceError::NotFound)?;
         if self.0[index].contract.is_none() {
             return Err(KeyspaceError::NotFound);
+        }
+        // Its groups are numbered by its epoch, and end with it.
+        let is_further = |one: &&Keyspace| self.primary_of(one) == Some(&self.0[index]);
+        if let Some(further) = self.0.iter().filter(|one| one.is_linear()).find(is_further) {
+            return Err(KeyspaceError::HasFurtherPrefix(further.prefix.clone()));
         }
         let enclosing = self.contracts_in_force(self.enclosing(index, prefix), default);
         let before = distinct_except(self.contracts_in_force(Some(index), default), &enclosing)?;

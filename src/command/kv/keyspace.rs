@@ -88,6 +88,7 @@ pub(crate) const SPEC: Spec =
                 POLICY.optional(),
                 HOME.optional(),
                 Arg::string("regions").token("REGIONS").optional(),
+                Arg::string("keyspace").token("WITH").optional(),
             ]),
             keyspace_spec(
                 "kv.keyspace|drop",
@@ -132,6 +133,8 @@ pub enum KeyspaceOptionError {
     InvalidFsync,
     /// Level `linear` is given an R or W.
     QuorumAtLinear,
+    /// WITH is given an option that the named keyspace decides.
+    OptionBesideWith,
 }
 
 impl fmt::Display for KeyspaceOptionError {
@@ -154,6 +157,9 @@ impl fmt::Display for KeyspaceOptionError {
             }
             KeyspaceOptionError::QuorumAtLinear => f.write_str(
                 "LEVEL linear takes no R or W: it has one leader, and uses majorities of N",
+            ),
+            KeyspaceOptionError::OptionBesideWith => f.write_str(
+                "WITH takes its settings from the keyspace that it names, and only POLICY beside it",
             ),
             KeyspaceOptionError::UnknownLayout => f.write_str("LAYOUT must be together or spread"),
             KeyspaceOptionError::UnknownPolicy => {
@@ -179,6 +185,22 @@ pub fn parse_policy(options: &[&[u8]]) -> Result<Option<EvictionPolicy>, Keyspac
             EvictionPolicy::from_name(name).map(Some).ok_or(KeyspaceOptionError::UnknownPolicy)
         }
         _ => Ok(None),
+    }
+}
+
+/// The keyspace that WITH names among the options after the prefix, if it is there.
+///
+/// # Errors
+/// It is combined with another option than POLICY.
+pub fn parse_primary<'a>(options: &[&'a [u8]]) -> Result<Option<&'a [u8]>, KeyspaceOptionError> {
+    let (pairs, rest) = options.as_chunks::<2>();
+    let Some(&[_, primary]) = pairs.iter().find(|[name, _]| is_keyword(name, "with")) else {
+        return Ok(None);
+    };
+    match (pairs.iter().filter(|[name, _]| !is_keyword(name, "policy")).count(), rest) {
+        (1, []) => Ok(Some(primary)),
+        (_, []) => Err(KeyspaceOptionError::OptionBesideWith),
+        _ => Err(KeyspaceOptionError::Syntax),
     }
 }
 

@@ -510,7 +510,7 @@ fn a_child_reads_the_same_settings() {
         "--cluster", "c", "--join", "h:7", "--region", "eu", "--home", "us", "--zone", "b", "--weight", "0", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
         "--layout", "spread", "--level", "quorum", "--secret-also", "t", "--r-also", "2", "--w-also", "4",
         "--maxmemory", "100mb", "--appendfsync", "always", "--segment-size", "2mb", "--lanes", "7",
-        "--accept-damage", "yes", "--request-timeout-ms", "9", "--exchange-interval", "4", "--exchange-rate", "2mb", "--hints-max", "9mb", "--set-aside-days", "9", "--remove-lost-after", "9", "--requirepass", "p", "--maxclients", "8", "--timeout", "7",
+        "--hold-upgrade", "yes", "--accept-damage", "yes", "--request-timeout-ms", "9", "--exchange-interval", "4", "--exchange-rate", "2mb", "--hints-max", "9mb", "--set-aside-days", "9", "--remove-lost-after", "9", "--requirepass", "p", "--maxclients", "8", "--timeout", "7",
         "--tcp-keepalive", "0", "--proto-max-bulk-len", "2mb", "--client-query-buffer-limit", "3mb",
         "--notify-keyspace-events", "KEA", "--slowlog-log-slower-than", "-1",
         "--linger-us", "7", "--slowlog-max-len", "9", "--latency-monitor-threshold", "3", "--client-output-buffer-limit", "0", "--log", "debug", "--log-format", "json",

@@ -21,7 +21,6 @@ use kvorum_ring::topology::{Epoch, MEMBERS_MAX};
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::{error, info};
 use kvorum_storage::node_state::NodeState;
-use kvorum_storage::node_state::state_file::RecordLevel;
 
 use super::Cluster;
 use super::capabilities::Capability;
@@ -227,7 +226,7 @@ impl Cluster {
             );
             return refuse(PeerMismatch::Release, why);
         };
-        if node_state.allows(RecordLevel::DocumentPatches)
+        if node_state.is_upgrade_finished()
             && !handshake.capabilities.has(Capability::DocumentPatches)
         {
             let why = format!(

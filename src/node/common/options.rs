@@ -36,6 +36,8 @@ pub struct Options {
     pub request_timeout_ms: u32,
     /// Serve vnodes whose log lost records although no replica can restore them.
     pub accept_damage: bool,
+    /// Keep an upgrade from becoming final.
+    pub holds_upgrade: bool,
     /// Limits on the replication backlog for a peer that does not acknowledge.
     pub stream_backlog: BacklogLimits,
     /// Maximum size of a WAL segment, in bytes.

@@ -18,7 +18,6 @@ use kvorum_ring::topology::groups::GroupId;
 use kvorum_runtime::info;
 use kvorum_runtime::task::spawn;
 use kvorum_runtime::time::{Instant, sleep};
-use kvorum_storage::node_state::state_file::RecordLevel;
 
 use super::TopologyService;
 use super::commands::with_error_code;
@@ -134,13 +133,10 @@ impl TopologyService {
     }
 
     async fn move_coordinator(&self, candidates: Vec<NodeId>) -> Result<(), String> {
-        // The records of this release are allowed once no member can run an earlier one.
-        if !self.engine.node_state.allows(RecordLevel::DocumentPatches) {
-            return Err(
-                "ERR a planned failover needs this release on every member; until then, stop \
-                        the coordinator. Nothing was done"
-                    .to_owned(),
-            );
+        if !self.engine.node_state.is_upgrade_finished() {
+            return Err("ERR a planned failover needs a finished upgrade; until then, stop the \
+                 coordinator. Nothing was done"
+                .to_owned());
         }
         for successor in candidates {
             if self.reaches_all(successor).await {

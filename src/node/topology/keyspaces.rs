@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::topology::commands::{parse_home, parse_region};
 use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_base::eviction_policy::EvictionPolicy;
-use kvorum_command::kv::keyspace::{parse_contract, parse_policy};
+use kvorum_command::kv::keyspace::{parse_contract, parse_policy, parse_primary};
 use kvorum_command::spec::parse::is_keyword;
 use kvorum_coordinator::quorum::Quorum;
 use kvorum_meta::change_plan::TopologyOp;
@@ -25,6 +25,7 @@ use kvorum_ring::keyspaces::Keyspace;
 use kvorum_ring::layout::Layout;
 use kvorum_ring::prefix_move::MoveFailure;
 use kvorum_ring::region::{RegionError, RingScope, ScopeOptions};
+use kvorum_ring::topology::Topology;
 use kvorum_runtime::task::spawn;
 
 use super::TopologyService;
@@ -47,6 +48,8 @@ pub struct KeyspaceInfo {
     pub policy: Option<EvictionPolicy>,
     /// Its home and regions; `None` in a cluster without regions.
     pub scope: Option<RingScope>,
+    /// The first prefix of its keyspace, if that has several.
+    pub primary: Option<Vec<u8>>,
     /// `holds`; `settling` while an earlier contract also applies; `ending`; or `shifting` while
     /// its keys move to another N or layout.
     pub state: &'static str,
@@ -70,6 +73,43 @@ fn parse_scope(options: &[&[u8]]) -> Result<ScopeOptions, String> {
         home: value("home").map(parse_home).transpose()?,
         only: only.into_iter().collect(),
     })
+}
+
+/// The arguments of KV.KEYSPACE CREATE for a keyspace; `None` if it is being dropped.
+fn define(topology: &Topology, one: &Keyspace) -> Option<Vec<Vec<u8>>> {
+    let (contract, keyspaces) = (one.contract?, topology.keyspaces());
+    let mut words = vec![one.prefix.clone()];
+    let mut add = |name: &str, value: &[u8]| words.extend([name.into(), value.into()]);
+    if let Some(primary) = keyspaces.primary_of(one) {
+        add("WITH", &primary.prefix);
+    } else {
+        let count = |count: usize| count.to_string().into_bytes();
+        if let Some(fsync) = contract.linear_fsync() {
+            add("LEVEL", b"linear");
+            add("FSYNC", fsync.name().as_bytes());
+        } else {
+            add("R", &count(contract.r()));
+            add("W", &count(contract.w()));
+        }
+        let enclosing = keyspaces.older_enclosing(one).and_then(|outer| outer.ring);
+        if let Some(ring) = one.ring.filter(|_| one.ring != enclosing) {
+            add("N", &count(contract.n()));
+            add("LAYOUT", ring.layout().name().as_bytes());
+        }
+        if let Some((scope, outer)) = topology.scope_of(one.ring).zip(topology.scope_of(enclosing))
+        {
+            if scope.home != outer.home {
+                add("HOME", scope.home.name().as_bytes());
+            }
+            if scope.only != outer.only {
+                add("REGIONS", scope.only.join(",").as_bytes());
+            }
+        }
+    }
+    if let Some(policy) = one.policy {
+        add("POLICY", policy.name().as_bytes());
+    }
+    Some(words)
 }
 
 impl TopologyService {
@@ -107,41 +147,19 @@ impl TopologyService {
             layout: self.layout_of(keyspaces.ring_of(prefix)),
             policy: keyspaces.of(prefix).and_then(|one| one.policy),
             scope: topology.scope_of(keyspaces.ring_of(prefix)).cloned(),
+            primary: Some(keyspaces.first_prefix(prefix)).filter(|it| *it != prefix).map(Vec::from),
             state,
         };
         states.into_iter().map(info).collect()
     }
 
-    /// The arguments of KV.KEYSPACE CREATE for each keyspace, enclosing ones first.
+    /// The arguments of KV.KEYSPACE CREATE for each keyspace, oldest first: a keyspace inherits from
+    /// those that exist when it is created.
     pub fn keyspace_definitions(&self) -> Vec<Vec<Vec<u8>>> {
         let topology = self.cluster.topology();
-        let define = |one: &Keyspace| {
-            let contract = one.contract?;
-            let mut options = match contract.linear_fsync() {
-                Some(fsync) => format!("LEVEL linear FSYNC {}", fsync.name()),
-                None => format!("R {} W {}", contract.r(), contract.w()),
-            };
-            let enclosing = topology.keyspaces().ring_of(&one.prefix[..one.prefix.len() - 1]);
-            if let Some(ring) = one.ring.filter(|_| one.ring != enclosing) {
-                options += &format!(" N {} LAYOUT {}", contract.n(), ring.layout().name());
-            }
-            if let Some((scope, outer)) =
-                topology.scope_of(one.ring).zip(topology.scope_of(enclosing))
-            {
-                options.extend(
-                    (scope.home != outer.home).then(|| format!(" HOME {}", scope.home.name())),
-                );
-                options.extend(
-                    (scope.only != outer.only)
-                        .then(|| format!(" REGIONS {}", scope.only.join(","))),
-                );
-            }
-            options.extend(one.policy.map(|policy| format!(" POLICY {}", policy.name())));
-            Some(
-                [one.prefix.clone()].into_iter().chain(options.split(' ').map(Vec::from)).collect(),
-            )
-        };
-        topology.keyspaces().all().iter().filter_map(define).collect()
+        let mut all = Vec::from_iter(topology.keyspaces().all());
+        all.sort_unstable_by_key(|one| one.since);
+        all.into_iter().filter_map(|one| define(&topology, one)).collect()
     }
 
     fn layout_of(&self, ring: Ring) -> Layout {
@@ -155,7 +173,7 @@ impl TopologyService {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        let policy = match parse_policy(request.args.get(3..).unwrap_or_default()) {
+        let mut policy = match parse_policy(request.args.get(3..).unwrap_or_default()) {
             Ok(policy) => policy,
             Err(why) => return reply_error(out, format!("ERR {why}")),
         };
@@ -202,10 +220,12 @@ impl TopologyService {
         };
         let (service, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
         let prefix = request.args[2].to_vec();
+        if let MetaRequest::AddPrefix(_, primary) = &proposal {
+            policy = policy.or_else(|| self.cluster.topology().keyspaces().get(primary)?.policy);
+        }
         spawn(async move {
             let mut reply = Reply::new(protocol);
-            let is_created =
-                matches!(proposal, MetaRequest::Create(..) | MetaRequest::CreateInRegions(..));
+            let is_created = service.created_contract(&proposal).is_some();
             match service.change_keyspace(&prefix, proposal).await {
                 Ok(()) if is_created && policy.is_some() => {
                     let set_policy = MetaRequest::SetPolicy(prefix.clone(), policy);
@@ -233,6 +253,9 @@ impl TopologyService {
         options: &[&[u8]],
         default: Contract,
     ) -> Result<MetaRequest, String> {
+        if let Some(primary) = parse_primary(options).map_err(|why| format!("ERR {why}"))? {
+            return self.add_prefix_request(prefix, primary);
+        }
         let topology = self.cluster.topology();
         let enclosing =
             topology.keyspaces().all().iter().filter(|one| prefix.starts_with(&one.prefix));
@@ -257,7 +280,7 @@ impl TopologyService {
                 && !topology.spans_regions()
                 && scope.as_ref().map(|scope| &scope.home)
                     == topology.scope_of(ring).map(|scope| &scope.home);
-        // A group has one keyspace.
+        // A group gets another prefix only by WITH.
         let keeps_ring = contract.n() == enclosing.n()
             && contract.linear_fsync().or(enclosing.linear_fsync()).is_none()
             && match layout {
@@ -278,14 +301,35 @@ impl TopologyService {
         })
     }
 
-    /// Creates, alters or drops a keyspace. On success the change is in effect on this node.
-    async fn change_keyspace(&self, prefix: &[u8], proposal: MetaRequest) -> Result<(), String> {
-        let contract = match proposal {
+    fn add_prefix_request(&self, prefix: &[u8], primary: &[u8]) -> Result<MetaRequest, String> {
+        // The previous release would run two groups on one ring.
+        if !self.engine.node_state.is_upgrade_finished() {
+            return Err(
+                "ERR WITH needs a finished upgrade: see kvorum status. Nothing was done".into()
+            );
+        }
+        match self.cluster.topology().keyspaces().get(primary) {
+            Some(_) => Ok(MetaRequest::AddPrefix(prefix.to_vec(), primary.to_vec())),
+            None => Err(format!("ERR there is no keyspace \"{}\"", primary.escape_ascii())),
+        }
+    }
+
+    /// The contract of the keyspace that `proposal` creates, if it does.
+    fn created_contract(&self, proposal: &MetaRequest) -> Option<Contract> {
+        match proposal {
             MetaRequest::Create(_, contract, _) | MetaRequest::CreateInRegions(_, contract, ..) => {
-                Some(contract)
+                Some(*contract)
+            }
+            MetaRequest::AddPrefix(_, primary) => {
+                self.cluster.topology().keyspaces().get(primary)?.contract
             }
             _ => None,
-        };
+        }
+    }
+
+    /// Creates, alters or drops a keyspace. On success the change is in effect on this node.
+    async fn change_keyspace(&self, prefix: &[u8], proposal: MetaRequest) -> Result<(), String> {
+        let contract = self.created_contract(&proposal);
         if contract.is_some_and(|contract| contract.linear_fsync().is_some())
             && let Some(node) = self.replication.unseen_member()
         {
@@ -304,7 +348,8 @@ impl TopologyService {
         let (all, regions) = (self.keyspaces(), self.cluster.topology().regions().names().to_vec());
         out.array(all.len());
         for one in all {
-            out.map(7 + usize::from(one.policy.is_some()) + 2 * usize::from(one.scope.is_some()));
+            let optional = usize::from(one.policy.is_some()) + usize::from(one.primary.is_some());
+            out.map(7 + optional + 2 * usize::from(one.scope.is_some()));
             out.bulk(b"prefix");
             out.bulk(&one.prefix);
             out.bulk(b"level");
@@ -327,6 +372,10 @@ impl TopologyService {
                 out.bulk(home.name().as_bytes());
                 out.bulk(b"regions");
                 out.bulk(if only.is_empty() { &regions } else { only }.join(",").as_bytes());
+            }
+            if let Some(primary) = &one.primary {
+                out.bulk(b"with");
+                out.bulk(primary);
             }
         }
     }

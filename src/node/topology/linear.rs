@@ -27,8 +27,9 @@ impl TopologyService {
             }
             _ => return reply_error(out, "ERR syntax error"),
         };
-        let mut groups = self.linear.views();
-        groups.retain(|group| prefix.is_none_or(|prefix| group.spec.prefix == *prefix));
+        let (mut groups, topology) = (self.linear.views(), self.cluster.topology());
+        let prefix = prefix.map(|prefix| topology.keyspaces().first_prefix(prefix));
+        groups.retain(|group| prefix.is_none_or(|prefix| group.spec.prefix == prefix));
         if groups.is_empty() {
             return reply_error(out, "ERR no such keyspace of level linear, see KV.KEYSPACE LIST");
         }

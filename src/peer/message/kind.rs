@@ -56,4 +56,5 @@ pub(super) const KEY_COPY: u8 = 53;
 pub(super) const CHAIN_STEP: u8 = 54;
 pub(super) const EXPIRY_PROOF: u8 = 58;
 pub(super) const MEMBER_SETTINGS: u8 = 59;
+pub(super) const UPGRADE: u8 = 60;
 pub(super) const HISTORY: u8 = 62;

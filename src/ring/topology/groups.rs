@@ -50,7 +50,7 @@ impl GroupId {
 pub struct GroupSpec {
     /// Its number.
     pub id: GroupId,
-    /// The prefix of its keys; empty for the default keyspace.
+    /// The first prefix of its keyspace; empty for the default keyspace.
     pub prefix: Vec<u8>,
     /// Its index among the groups of its keyspace, if there are several.
     pub shard: Option<u16>,
@@ -96,6 +96,7 @@ impl Topology {
     /// All groups, those of the default keyspace first.
     pub fn groups(&self) -> Vec<GroupSpec> {
         let keyspaces = self.keyspaces.all().iter();
+        let keyspaces = keyspaces.filter(|one| self.keyspaces.primary_of(one).is_none());
         let keyspaces = keyspaces.map(|one| (one.since, &one.prefix[..], one.ring, one.contract));
         let mut groups = Vec::new();
         for (epoch, prefix, ring, contract) in

@@ -127,11 +127,7 @@ fn check_life_cycle(count: usize) {
     nodes.iter().for_each(|&node| assert_eq!(run(&cluster, node, "GET l:kept"), Value::bulk("1")));
 
     assert_eq!(run(&cluster, count, "DEL l:kept"), Value::Integer(1));
-    // A follower may not have the deletion yet.
-    until("the keyspace is dropped", WITHIN, || match run(&cluster, 1, "KV.KEYSPACE DROP l:") {
-        reply if reply == Value::ok() => Ok(()),
-        reply => Err(format!("{reply:?}")),
-    });
+    drop_keyspace(&cluster, "l:");
     for &node in &nodes {
         until("the group is gone", WITHIN, || {
             let groups = connect(&cluster, node).info("linear", "linear_groups").expect("INFO");
@@ -251,5 +247,77 @@ fn node_does_not_start_with_a_level_that_would_hide_its_keys() {
             cluster.restart(1);
             assert_eq!(run(&cluster, 1, "GET key"), Value::bulk("1"));
         }
+    });
+}
+
+const RELEASE: &str = "redis.call('LPUSH',KEYS[2],1)return(redis.call('DEL',KEYS[1]))";
+
+fn drop_keyspace(cluster: &Cluster, prefix: &str) {
+    // A follower may not have the last deletion yet.
+    until("the keyspace is dropped", WITHIN, || {
+        match run(cluster, 1, &format!("KV.KEYSPACE DROP {prefix}")) {
+            reply if reply == Value::ok() => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        }
+    });
+}
+
+/// The further prefix sorts before the first, and must neither rename nor renumber the group.
+#[test]
+fn further_prefix_shares_the_group_through_crashes_and_leaves_it_intact() {
+    simulate(|| {
+        for count in [1, 3, 5] {
+            let (n, nodes) = (count.min(3), Vec::from_iter(1..=count));
+            let mut cluster = start(Options::new(count, n, 1, n.min(2)));
+            let release = format!("EVAL {RELEASE} 2 l:a l-signal:a");
+            let before = [("MSET l:a me l:kept 1", "+OK"), (&release, "-CROSSSLOT")];
+            expect(&mut connect(&cluster, count), &before);
+
+            create_keyspace(&cluster, count, "l-signal: WITH l:");
+            await_keyspaces_active(&cluster, &nodes, 4);
+            for &node in &nodes {
+                let client = &mut connect(&cluster, node);
+                expect(client, &[("SET l:a me", "+OK"), (&release, ":1"), ("DBSIZE", ":2")]);
+                assert_eq!(client.info("linear", "linear_groups").expect("INFO"), "1");
+            }
+            nodes.iter().for_each(|&node| cluster.kill(node));
+            nodes.iter().for_each(|&node| cluster.launch(node));
+            cluster.await_all();
+            let signals = format!(":{count}");
+            let refused = [
+                ("LLEN l-signal:a", &signals[..]),
+                ("KV.KEYSPACE DROP l-signal:", "-ERR"),
+                ("DEL l-signal:a l:kept", ":2"),
+                ("KV.KEYSPACE DROP l:", "-ERR"),
+                ("SET l:kept 2", "+OK"),
+            ];
+            expect(&mut connect(&cluster, 1), &refused);
+            let reply = run(&cluster, 1, "KV.KEYSPACE DROP l:").text();
+            assert!(reply.contains("further prefix \"l-signal:\""), "{reply}");
+
+            drop_keyspace(&cluster, "l-signal:");
+            let after = [("GET l:kept", "\"2\""), (&release, "-CROSSSLOT")];
+            expect(&mut connect(&cluster, 1), &after);
+        }
+    });
+}
+
+#[test]
+fn further_prefix_is_rejected_with_its_reason() {
+    simulate(|| {
+        let cluster = start(Options::new(3, 3, 1, 2));
+        assert_eq!(run(&cluster, 1, "SET used:a 1"), Value::ok());
+        for (words, reason) in [
+            ("m: WITH none:", "there is no keyspace \"none:\""),
+            ("m: WITH q:", "WITH needs a keyspace with LEVEL linear or LAYOUT together"),
+            ("m: WITH l: N 5", "only POLICY beside it"),
+            ("m: WITH", "syntax error"),
+            ("q: WITH l:", "already exists"),
+            ("used: WITH l:", "there are keys with this prefix"),
+        ] {
+            let reply = run(&cluster, 2, &format!("KV.KEYSPACE CREATE {words}")).text();
+            assert!(reply.contains(reason), "{words}: {reply}");
+        }
+        assert_eq!(run(&cluster, 3, "GET used:a"), Value::bulk("1"));
     });
 }

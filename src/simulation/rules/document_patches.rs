@@ -6,6 +6,7 @@ use serde_json::{Value as Json, json};
 
 use crate::platform::{PREVIOUS_RELEASE_ON, thread};
 use crate::simulation::seeds::simulate;
+use crate::support::admin::create_keyspace;
 use crate::support::client::{Client, Value, pairs};
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
@@ -281,9 +282,7 @@ fn patches_wait_for_the_last_upgrade_which_is_then_final() {
         await_documents(&cluster, 3, "k", &[&model]);
         settle();
         assert!(logged_per_edit(&cluster, 3, &mut model) < 500);
-        assert!(
-            (1..=3).all(|it| cluster.read_file(it, "life").unwrap().starts_with(b"kvorum-life 5"))
-        );
+        assert_eq!(count_finished(&cluster), 3);
 
         cluster.kill_and_wipe(3);
         cluster.set_previous_release(3, true);
@@ -291,5 +290,66 @@ fn patches_wait_for_the_last_upgrade_which_is_then_final() {
         settle();
         assert!(cluster.log_text(1).contains("n3 runs 0.3.0, which cannot link with n1"));
         assert_eq!(number(&cluster, 1, "peers", "connected_peers"), 1);
+    });
+}
+
+fn count_finished(cluster: &Cluster) -> usize {
+    let is_finished =
+        |&node: &usize| cluster.read_file(node, "life").unwrap().starts_with(b"kvorum-life 5");
+    (1..=3).filter(is_finished).count()
+}
+
+fn restart_as(cluster: &mut Cluster, node: usize, is_previous: bool) {
+    cluster.kill(node);
+    cluster.set_previous_release(node, is_previous);
+    cluster.restart(node);
+    settle();
+}
+
+#[test]
+fn one_member_holds_an_upgrade_open_until_it_lets_go() {
+    simulate(|| {
+        PREVIOUS_RELEASE_ON.set(vec![2, 3]);
+        let (mut cluster, mut model) = (start(3, EVENTUAL, ""), track(200));
+        set(&cluster, "k", &model);
+        assert_eq!(run(&cluster, 1, "CONFIG SET hold-upgrade yes"), Value::ok());
+        create_keyspace(&cluster, 1, "l: LEVEL linear");
+        // The second round is a rollback of both, and the third their upgrade again.
+        for is_previous in [false, true, false] {
+            [2, 3].into_iter().for_each(|node| restart_as(&mut cluster, node, is_previous));
+            assert!(logged_per_edit(&cluster, 3, &mut model) > 4_000);
+            await_documents(&cluster, 3, "k", &[&model]);
+            assert_eq!(count_finished(&cluster), 0);
+        }
+        assert!(run(&cluster, 2, "KV.DIAGNOSE").text().contains("n1 holds the upgrade open"));
+        let reply = cluster.client(2).run("KV.KEYSPACE CREATE m: WITH l:").unwrap().text();
+        assert!(reply.contains("needs a finished upgrade"), "{reply}");
+
+        // n2 and n3 cannot see that all members are there, and learn of the step from n1.
+        cluster.partition(&[2], &[3]);
+        settle();
+        assert_eq!(run(&cluster, 1, "CONFIG SET hold-upgrade no"), Value::ok());
+        settle();
+        assert_eq!(count_finished(&cluster), 3);
+        cluster.heal();
+        assert_eq!(run(&cluster, 1, "CONFIG SET hold-upgrade yes"), Value::ok());
+        settle();
+        assert!(logged_per_edit(&cluster, 3, &mut model) < 500);
+        assert!(!run(&cluster, 2, "KV.DIAGNOSE").text().contains("upgrade"));
+    });
+}
+
+#[test]
+fn member_that_returns_with_a_hold_has_withdrawn_its_consent() {
+    simulate(|| {
+        PREVIOUS_RELEASE_ON.set(vec![3]);
+        let mut cluster = start(3, EVENTUAL, "");
+        set(&cluster, "k", &track(200));
+        cluster.kill(1);
+        restart_as(&mut cluster, 3, false);
+        cluster.add_args(&["--hold-upgrade", "yes"]);
+        cluster.restart(1);
+        settle();
+        assert_eq!(count_finished(&cluster), 0);
     });
 }

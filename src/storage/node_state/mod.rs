@@ -324,7 +324,12 @@ impl NodeState {
         self.record_level() >= level
     }
 
-    /// Persists that it does.
+    /// Whether no member can run the previous release any more.
+    pub fn is_upgrade_finished(&self) -> bool {
+        self.allows(RecordLevel::LATEST)
+    }
+
+    /// Persists that the cluster takes the records of `level`.
     ///
     /// # Errors
     /// The directory cannot be written.

@@ -66,6 +66,11 @@ pub enum RecordLevel {
     DocumentPatches,
 }
 
+impl RecordLevel {
+    /// The last step of the upgrade to this release.
+    pub const LATEST: RecordLevel = RecordLevel::DocumentPatches;
+}
+
 /// The first line of the file at each level.
 const HEADS: [(RecordLevel, &str); 3] = [
     (RecordLevel::Basic, HEAD),

@@ -28,7 +28,7 @@ pub(super) struct Catalog {
     pub(super) level: Vec<u8>,
     /// Why acknowledged writes may be missing.
     pub(super) warnings: Vec<Vec<u8>>,
-    /// The arguments of KV.KEYSPACE CREATE for each keyspace, enclosing ones first.
+    /// The arguments of KV.KEYSPACE CREATE for each keyspace, in the order of creation.
     pub(super) keyspaces: Vec<Vec<Vec<u8>>>,
     /// The lines of ACL LIST.
     pub(super) users: Vec<Vec<u8>>,

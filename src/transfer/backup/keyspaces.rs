@@ -35,12 +35,13 @@ struct SavedKeyspace<'c> {
     prefix: &'c [u8],
     /// Those of KV.KEYSPACE CREATE: names and values in turn.
     options: &'c [Vec<u8>],
+    catalog: &'c Catalog,
 }
 
 impl<'c> SavedKeyspace<'c> {
     fn all(catalog: &'c Catalog) -> impl Iterator<Item = SavedKeyspace<'c>> {
         let split = catalog.keyspaces.iter().filter_map(|words| words.split_first());
-        split.map(|(prefix, options)| SavedKeyspace { prefix, options })
+        split.map(move |(prefix, options)| SavedKeyspace { prefix, options, catalog })
     }
 
     fn name(self) -> String {
@@ -54,7 +55,9 @@ impl<'c> SavedKeyspace<'c> {
 
     /// Its level. Unless it has an N of its own, that of `own` applies.
     fn level(self, own: &OwnKeyspace) -> &'c [u8] {
-        let count = |name| self.option(name).and_then(parse_number::<i64>);
+        let is_primary = |other: &SavedKeyspace<'_>| Some(other.prefix) == self.option("WITH");
+        let primary = SavedKeyspace::all(self.catalog).find(is_primary).unwrap_or(self);
+        let count = |name| primary.option(name).and_then(parse_number::<i64>);
         let n = match (count("N"), map_field(&own.0, "n")) {
             (Some(n), _) => n,
             // A cluster of few members lists a lower N than it has.
@@ -62,7 +65,7 @@ impl<'c> SavedKeyspace<'c> {
             _ => N_DEFAULT,
         };
         let overlaps = count("R").zip(count("W")).is_some_and(|(r, w)| r.saturating_add(w) > n);
-        self.option("LEVEL").unwrap_or(LEVELS[usize::from(overlaps)].as_bytes())
+        primary.option("LEVEL").unwrap_or(LEVELS[usize::from(overlaps)].as_bytes())
     }
 }
 

@@ -301,3 +301,31 @@ fn late_request_and_part_out_of_turn_do_nothing() {
         assert_eq!(ask(&mut client, request), reply, "{request}");
     }
 }
+
+#[test]
+fn keyspaces_return_with_their_further_prefixes_whatever_their_order() {
+    let (cluster, (_dir, file)) = (single(), place());
+    let definitions = [
+        "lock:x LEVEL linear POLICY noeviction",
+        "lock-signal: WITH lock:x",
+        "lock: WITH lock-signal:",
+        "queue: LAYOUT together",
+        "jobs: WITH queue:",
+        "cache:kept: R 1 W 1",
+        "cache: LAYOUT together",
+    ];
+    definitions.into_iter().for_each(|words| create_keyspace(&cluster, 1, words));
+    await_keyspaces_active(&cluster, &[1], definitions.len() + 1);
+    let writes = "MSET lock:x 1 lock-signal:a 2 lock:a 3\nSET queue:a 4\nRENAME queue:a jobs:a";
+    run_all(&mut cluster.client(1), writes);
+    succeed(&cluster, &["backup", &file]);
+
+    let copy = single();
+    let output = succeed(&copy, &["restore", &file]);
+    assert!(!output.contains("warning"), "{output}");
+    await_keyspaces_active(&copy, &[1], definitions.len() + 1);
+    let [before, after] = [&cluster, &copy].map(|it| succeed(it, &["keyspace", "list"]));
+    assert_eq!((after.matches("with lock:x").count(), &after), (2, &before));
+    assert_eq!(ask(&mut copy.client(1), "MGET lock:x lock-signal:a lock:a"), "1 2 3");
+    run_all(&mut copy.client(1), "RENAME jobs:a queue:a\nRENAME queue:a queue:b");
+}

@@ -115,6 +115,36 @@ fn single_node_that_looks_like_a_cluster_names_the_setting_that_ends_that() {
 }
 
 #[test]
+fn status_names_a_node_that_cannot_join_while_it_runs() {
+    let options = Options::new(3, 3, 1, 2).together().joiners(1).args("--vnodes 16");
+    let cluster = &mut Cluster::with(options);
+    let node = cluster.join();
+    cluster.launch(node);
+    let await_warning = |cluster: &Cluster, is_expected: bool| {
+        until("the status changes", WITHIN, || {
+            let (_, status) = cluster.tool(1, &["status"]);
+            let is_shown = status.contains("WARNING: n4 is running, but cannot join.");
+            (is_shown == is_expected).then_some(()).ok_or(status)
+        });
+    };
+    await_warning(cluster, true);
+    cluster.kill(node);
+    await_warning(cluster, false);
+}
+
+#[test]
+fn keyspace_is_created_again_only_with_its_own_settings() {
+    let cluster = &three_nodes();
+    for words in ["bank: LEVEL linear", "loan: WITH bank:", "cart: R 2 W 1"] {
+        create_keyspace(cluster, 1, words);
+        assert_prints(cluster, &format!("keyspace create {words}"), true, &["exists already"]);
+    }
+    for words in ["bank: LEVEL quorum", "bank: LEVEL linear FSYNC everysec", "bank: WITH loan:"] {
+        assert_prints(cluster, &format!("keyspace create {words}"), false, &["drop it first"]);
+    }
+}
+
+#[test]
 fn keyspace_that_gives_less_than_it_seems_to_is_announced() {
     let cluster = &three_nodes();
     let pattern = ["warning: a prefix is no pattern", "begin with \"lock:\""];
