@@ -17,6 +17,7 @@ from collections.abc import Iterator
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 
+from jobs import recipes  # noqa: E402
 from jobs.growth import GrowingCluster  # noqa: E402
 from jobs.install import CACHE, Missing, command_of  # noqa: E402
 from jobs.leader_faults import FAULTS, JOB_SECONDS, LeaderFaultCluster  # noqa: E402
@@ -46,7 +47,9 @@ def main() -> int:
     with servers(options) as under_test:
         if options.port and not options.flush and under_test.holds_keys():
             sys.exit(f"jobs.sh: the server on port {options.port} holds keys: --flush removes them")
-        if not chosen:
+        if options.recipes:
+            chosen = [job for job in chosen or JOBS if job.name in recipes.read_recipes()]
+        elif not chosen:
             has_faults = options.kill or options.leader
             chosen = [job for job in JOBS if job.endures or not has_faults]
             if (has_faults or options.grow) and options.level != "linear":
@@ -67,6 +70,8 @@ def main() -> int:
                     continue
                 if options.grow:
                     has_passed = run_growing(job, command, first, options)
+                elif options.recipes:
+                    has_passed = run_recipe(job, command, first, options)
                 else:
                     has_passed = run(job, command, ports_of(under_test, first), under_test, options)
                 if not has_passed:
@@ -89,6 +94,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--node", default="1")
     parser.add_argument("--level", choices=LEVELS, default="eventual")
     parser.add_argument("--grow", action="store_true")
+    parser.add_argument("--recipes", action="store_true")
     parser.add_argument("--kill", action="store_true")
     parser.add_argument("--leader", choices=FAULTS)
     parser.add_argument("--redis", action="store_true")
@@ -108,6 +114,11 @@ def arguments() -> argparse.Namespace:
         parser.error("--grow and --level need a Kvorum cluster of their own")
     if options.grow and (options.kill or options.node not in ("1", "forwarding")):
         parser.error("--grow goes with --node 1 or forwarding, and not with --kill")
+    others = (options.port, options.redis, options.grow, options.kill, options.leader, options.tags)
+    if options.recipes and (any(others) or options.level == "linear"):
+        parser.error("--recipes goes only with --nodes, --node and a --level below linear")
+    if options.recipes and (without := set(options.jobs) - recipes.read_recipes().keys()):
+        parser.error(f"no recipe for {' '.join(sorted(without))}")
     if options.leader and (options.port or options.redis or options.grow or options.kill):
         parser.error("--leader does not go with --port, --redis, --grow or --kill")
     if options.leader and (options.nodes != 3 or options.node != "1"):
@@ -127,7 +138,7 @@ def servers(options: argparse.Namespace) -> Servers:
     if options.leader:
         logs = CACHE / "logs" / f"leader-{options.leader}-nodes"
         return LeaderFaultCluster(options.kvorum, LEVELS[options.level], options.leader, logs)
-    # With --grow each job gets a cluster of its own, and this one only says what it knows.
+    # With --grow or --recipes each job gets a cluster of its own, and this one says what it knows.
     return Kvorum(options.kvorum, 1 if options.grow else options.nodes, LEVELS[options.level])
 
 
@@ -151,6 +162,21 @@ def run_growing(job: Job, command: list[str], node: str, options: argparse.Names
                 lambda phase: run(job, command, ports_of(cluster, node), cluster, options, phase)
             )
     except (OSError, RuntimeError, subprocess.TimeoutExpired) as why:
+        print(f"FAIL  {job.name:26}        {why}", flush=True)
+        return False
+
+
+def run_recipe(job: Job, command: list[str], node: str, options: argparse.Namespace) -> bool:
+    """Runs a job on a new cluster that has the keyspace of its recipe."""
+    recipe = recipes.read_recipes()[job.name]
+    try:
+        with Kvorum(options.kvorum, options.nodes, LEVELS[options.level]) as cluster:
+            recipes.create_keyspace(options.kvorum, cluster.ports[0], recipe)
+            with recipes.written_keys(cluster.ports[0]) as keys:
+                has_passed = run(job, command, ports_of(cluster, node), cluster, options)
+            recipes.check_keys(recipe, keys)
+            return has_passed
+    except (OSError, RuntimeError) as why:
         print(f"FAIL  {job.name:26}        {why}", flush=True)
         return False
 

@@ -10,6 +10,7 @@
 #   --level LEVEL     eventual (R=1 W=2, the default), quorum (R=2 W=2) or linear (Raft)
 #   --grow            each job runs over and over while a cluster of its own grows from 1 node to 3 and
 #                     to 5, and while its killed coordinator is replaced
+#   --recipes         each lock and queue library in the `linear` keyspace of docs/recipes.md
 #   --kill            kills node 1 with SIGKILL during each job and starts it again, over and over:
 #                     locks and queues, which go on when a connection is lost
 #   --leader FAULT    the same jobs, through a follower, while the leader of three nodes fails over and

@@ -16,7 +16,7 @@ let total = 0, turns = 0, inside = 0, crowded = 0;
 async function race(locks) {
   for await (const _ of paced(rounds)) {
     try {
-      const lock = await locks.lock("race", ends);
+      const lock = await locks.lock("lock:race", ends);
       if (++inside > 1) crowded++;
       const seen = total;
       await sleep(held);
@@ -38,7 +38,7 @@ check("lost additions", turns - total, 0);
 check("enough turns", turns >= (SECONDS ? 80 : 40), true);
 await attempt("two resources, prolonged", async () => {
   const client = new Redis(at());
-  const resources = HAS_TAGS ? ["{r}a", "{r}b"] : ["a", "b"];
+  const resources = HAS_TAGS ? ["{r}a", "{r}b"] : ["lock:a", "lock:b"];
   const lock = await (await locksOf(PORT).lock(resources, 1000)).extend(9000);
   const left = await client.pttl(resources[1]);
   await lock.unlock();

@@ -37,7 +37,7 @@ function client(int $port): Redis
 function messages(): array
 {
     $transport = function (int $port): RedisTransport {
-        return new RedisTransport(Connection::fromDsn("redis://127.0.0.1:$port/notes"), new PhpSerializer());
+        return new RedisTransport(Connection::fromDsn("redis://127.0.0.1:$port/messages"), new PhpSerializer());
     };
     $sender = $transport(PORT);
     foreach (range(0, 9) as $number) {
@@ -66,18 +66,18 @@ $locks = new LockFactory(new RedisStore(client(PORT)));
 $others = new LockFactory(new RedisStore(client(OTHER_PORT)));
 
 attempt('lock', function () use ($locks, $others): array {
-    $lock = $locks->createLock('door', 30);
-    $got = [$lock->acquire(), $others->createLock('door', 30)->acquire()];
+    $lock = $locks->createLock('lock:door', 30);
+    $got = [$lock->acquire(), $others->createLock('lock:door', 30)->acquire()];
     $lock->refresh(60);
     $got[] = $lock->getRemainingLifetime() > 30;
     $lock->release();
-    return [...$got, $others->createLock('door', 30)->acquire()];
+    return [...$got, $others->createLock('lock:door', 30)->acquire()];
 }, [true, false, true, true]);
 
 attempt('lock for readers', function () use ($locks, $others): array {
-    $one = $locks->createLock('book', 30);
-    $two = $others->createLock('book', 30);
-    $got = [$one->acquireRead(), $two->acquireRead(), $others->createLock('book', 30)->acquire()];
+    $one = $locks->createLock('lock:book', 30);
+    $two = $others->createLock('lock:book', 30);
+    $got = [$one->acquireRead(), $two->acquireRead(), $others->createLock('lock:book', 30)->acquire()];
     $one->release();
     $two->release();
     return $got;

@@ -30,7 +30,7 @@ class Race:
         client = redis.Redis(port=port)
         for _ in job.paced(ROUNDS):
             try:
-                with lock(client, "race"):
+                with lock(client, "lock:race"):
                     self.inside += 1
                     self.crowded += self.inside > 1
                     seen = self.total
@@ -47,11 +47,11 @@ class Race:
 def taken_by_another() -> str:
     """A lock that ran out and is another's by now cannot be released."""
     client = redis.Redis(port=job.PORT)
-    mine = client.lock("stolen", timeout=10)
+    mine = client.lock("lock:stolen", timeout=10)
     mine.acquire()
     mine.extend(5)
     mine.reacquire()
-    client.set("stolen", "another")
+    client.set("lock:stolen", "another")
     try:
         mine.release()
     except redis.exceptions.LockNotOwnedError:
