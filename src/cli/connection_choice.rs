@@ -1,9 +1,11 @@
 //! Chooses how a tool connects and logs in, from flags, variables and the node's settings file.
 //!
 //! A flag overrides its `KVORUM_CLI_*` variable, which overrides the node's settings file. The flag
-//! `--config` names a node, so no variable overrides that one's address.
+//! `--config` names a node, so no variable overrides that one's address. Of several nodes in
+//! `KVORUM_CLI_HOST`, the first that is up is used.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
@@ -13,6 +15,7 @@ use kvorum_config::node_contact::NodeContact;
 use kvorum_config::parse::{self, yes_no};
 use kvorum_config::secret::Secret;
 use kvorum_config::tls::connector::TlsConnector;
+use kvorum_net::blocking::{BlockingStream, Timeout};
 
 use super::client_tls;
 
@@ -26,6 +29,9 @@ pub(super) const TLS_OPTIONS: [(&str, &str, &str); 4] = [
     ("key", "FILE", "Its private key"),
     ("sni", "NAME", "The name that the node's certificate must have, if not --host"),
 ];
+
+/// How long each of several nodes in `KVORUM_CLI_HOST` is tried.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// What holds for all connections of a tool.
 #[derive(Default)]
@@ -60,6 +66,10 @@ pub(super) fn split_host(text: &str) -> Result<(&str, Option<u16>), String> {
         _ => (text, None),
     };
     Ok((host.trim_start_matches('[').trim_end_matches(']'), port))
+}
+
+fn accepts_connections(host: &str, port: u16) -> bool {
+    BlockingStream::connect((host, port), None, Timeout::Each(CONNECT_TIME_MAX)).is_ok()
 }
 
 /// The host and the port that the variables or the settings file name.
@@ -122,7 +132,17 @@ pub(super) fn configure(subcommand: &str, flags: &ArgMatches) -> Result<(), Stri
     if let Some(text) =
         address_variable("host").filter(|_| given::<String>(flags, "host").is_none())
     {
-        let (host, port) = split_host(&text).map_err(|why| invalid("host", why))?;
+        let nodes =
+            text.split(',').map(|one| split_host(one.trim())).collect::<Result<Vec<_>, _>>();
+        let nodes = nodes.map_err(|why| invalid("host", why))?;
+        let given_port = given(flags, "port").copied();
+        let default_port =
+            choice.port.or(flags.get_one("port").copied()).expect("it has a default");
+        let is_up = |&&(host, port): &&(&str, Option<u16>)| {
+            nodes.len() == 1
+                || accepts_connections(host, given_port.or(port).unwrap_or(default_port))
+        };
+        let &(host, port) = nodes.iter().find(is_up).unwrap_or(&nodes[0]);
         (choice.host, choice.port) = (Some(host.to_owned()), port.or(choice.port));
     }
     let of_variable = |name: &str| {

@@ -174,7 +174,8 @@ fn authenticate(
     match connection.ask(&args)? {
         RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
         RespValue::Error(_) => {
-            Err(io::Error::new(ErrorKind::PermissionDenied, "the password was rejected"))
+            let why = "the password was rejected, or its user is missing or off";
+            Err(io::Error::new(ErrorKind::PermissionDenied, why))
         }
         _ => Ok(()),
     }
@@ -221,5 +222,7 @@ impl Requester for RespConnection {
 pub(super) const TLS_REQUIRED: &str = "ERR this port requires TLS";
 
 pub(super) fn tls_required() -> io::Error {
-    io::Error::other("this port requires TLS: use --tls for the cluster, rediss:// for a source")
+    io::Error::other(
+        "this port requires TLS: use --tls, or on a node --config FILE; in a URL, rediss://",
+    )
 }

@@ -17,12 +17,17 @@ pub(super) fn instructions(deployment: &Deployment, dir: &Path) -> String {
         format!("    scp -r {} {target}", word(&member.node.to_string()))
     };
     let copies = Vec::from_iter(deployment.members.iter().map(copy)).join("\n");
-    let first = &deployment.members[0];
-    let (node, host) = (first.node, &first.host);
-    let address = shell_word(format!("{}:{}", bracketed(first), first.client_port).as_bytes());
-    let (scheme, authority) = match deployment.has_tls {
-        true => ("https", format!(" KVORUM_CLI_CACERT={}", word("ca.crt"))),
-        false => ("http", String::new()),
+    let host = &deployment.members[0].host;
+    let address = |member: &Member| format!("{}:{}", bracketed(member), member.client_port);
+    let addresses = Vec::from_iter(deployment.members.iter().map(address)).join(",");
+    let addresses = shell_word(addresses.as_bytes());
+    let (scheme, authority, trust) = match deployment.has_tls {
+        true => (
+            "https",
+            format!(" KVORUM_CLI_CACERT={}", word("ca.crt")),
+            "\nA browser warns of its certificate until you let it trust ca.crt.",
+        ),
+        false => ("http", String::new(), ""),
     };
     let (password, client, dir) = (word("password"), client(deployment, dir), dir.display());
     format!(
@@ -37,13 +42,14 @@ pub(super) fn instructions(deployment: &Deployment, dir: &Path) -> String {
     sudo install -g kvorum -m 640 kvorum-node/* {CONFIG_DIR} && rm -r kvorum-node
     sudo systemctl enable --now kvorum
 
-3. On {node}, start the daily backups into /var/lib/kvorum-backups:
+3. On {host}, start the daily backups into /var/lib/kvorum-backups:
 
     sudo systemctl enable --now kvorum-backup.timer
 
-4. Here, wait for all nodes, and look at them:
+4. On this workstation, wait for all nodes, and look at them:
 
-    export KVORUM_CLI_HOST={address} KVORUM_CLI_PASSWORD=$(cat {password}){authority}
+    export KVORUM_CLI_HOST={addresses}
+    export KVORUM_CLI_PASSWORD=$(cat {password}){authority}
     until kvorum health --ready && kvorum status >/dev/null; do sleep 1; done
     kvorum status
 
@@ -51,7 +57,9 @@ pub(super) fn instructions(deployment: &Deployment, dir: &Path) -> String {
 
 {client}
 
-The console is at {scheme}://localhost:{ADMIN_PORT} after `ssh -L {ADMIN_PORT}:localhost:{ADMIN_PORT} {host}`."
+At a failover, the command in flight may raise an error, and may have run. The next one finds a node.
+
+The console is at {scheme}://localhost:{ADMIN_PORT} after `ssh -L {ADMIN_PORT}:localhost:{ADMIN_PORT} {host}`.{trust}"
     )
 }
 

@@ -45,7 +45,7 @@ pub(crate) const SPEC: Spec = Spec::new(
     recent_spec(
         "kv.report|events",
         Report::Events,
-        "Lists the latest failures, joins and elections that each member has seen",
+        "Lists the latest events that each member has seen, such as failures and flushes",
     ),
     Spec::new("kv.report|help", 2, ExecKind::Session(SessionCommand::Help))
         .flags(&[Loading, Stale], &[])
@@ -53,7 +53,7 @@ pub(crate) const SPEC: Spec = Spec::new(
     recent_spec(
         "kv.report|history",
         Report::History,
-        "Shows each member's main counters over the last ten minutes",
+        "Shows each member's main counters over the last day",
     ),
     report_spec(
         "kv.report|hotkeys",

@@ -83,6 +83,8 @@ for host in "${hosts[@]}"; do on "$host" "install_package; $(step 2)"; done
 on 10.0.0.1 "$(step 3)"
 eval "$(step 4)"
 { step 5; cat ../failover; } | /usr/bin/python3
+# The tools pass over the dead node.
+kvorum health
 on "$(cat killed)" 'systemctl start kvorum'
 for host in "${hosts[@]}"; do
   until kvorum health --ready -h "$host"; do sleep 0.1; done

@@ -45,8 +45,8 @@ for host in 10.0.0.1 10.0.0.2 10.0.0.3; do
   [[ $(redis-cli -h $host ping 2>&1) == *"requires TLS"* ]]
   [[ $(cli -h $host ping 2>&1) == NOAUTH* ]]
 done
-[[ $(REDISCLI_AUTH=$(cat shop.password) cli -h 10.0.0.3 --user shop get shop:greeting) == hello!* ]]
-[[ $(REDISCLI_AUTH=$(cat shop.password) cli -h 10.0.0.3 --user shop sentinel masters) == name* ]]
+[[ $(REDISCLI_AUTH=$(cat kvorum-setup/shop.password) cli -h 10.0.0.3 --user shop get shop:greeting) == hello!* ]]
+[[ $(REDISCLI_AUTH=$(cat kvorum-setup/shop.password) cli -h 10.0.0.3 --user shop sentinel masters) == name* ]]
 redis-cli() { REDISCLI_AUTH=$KVORUM_CLI_PASSWORD cli -e -h 10.0.0.1 "$@"; }
 "#;
 
@@ -76,7 +76,7 @@ pub(super) fn differences_from_setup(purpose: &str, shipped: &Settings) -> Vec<S
         !own.contains(&name.as_str()) && print(shipped) != print(&written)
     };
     let table: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
-    let mut names = Vec::from_iter(table.keys().cloned().filter(differs));
+    let mut names = Vec::from_iter(table.keys().filter(|name| differs(name)).cloned());
     names.sort();
     names
 }
@@ -125,6 +125,7 @@ fn setup_page_leads_from_nothing_to_three_secured_nodes() {
     let workstation = [
         &commands_of(SETUP, "4."),
         TLS_CHECKS,
+        &commands_of(SETUP, "5."),
         &commands_of(SECURITY, "Users"),
         "kvorum status\n",
         &commands_of(SETUP, "Make a certificate"),

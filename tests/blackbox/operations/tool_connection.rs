@@ -38,6 +38,12 @@ fn address_comes_from_flags_then_variables_then_the_settings_file() {
     check(&[], &format!("keyspace list --config {file}"), 0, "");
     check(&[config], &format!("backup {}", dir.path().display()), 0, "backed up 0 keys");
     check(&[config, wrong_port], "health", 1, &closed);
+    check(
+        &[("KVORUM_CLI_HOST", &format!("127.0.0.1:{closed}, {address}"))],
+        "health",
+        0,
+        "answers",
+    );
     let wrong_host = ("KVORUM_CLI_HOST", &*format!("127.0.0.1:{closed}"));
     check(&[wrong_host, wrong_port], &format!("cluster status --config {file}"), 0, "n1");
     check(&[config, wrong_port], &format!("cluster status -p {port}"), 0, "n1");
