@@ -36,8 +36,8 @@ const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stal
      it is acknowledged. FSYNC everysec is faster, but the keyspace stops if a majority loses \
      power together (see kvorum cluster recover). Example:\n\n  \
      kvorum keyspace create lock: LEVEL linear N 3 FSYNC always\n\n\
-     WITH adds a prefix to such a keyspace, or to one with LAYOUT together, so that one script or \
-     transaction can use the keys of both:\n\n  \
+     WITH adds a prefix to such a keyspace, so that one script or transaction can use the keys of \
+     both:\n\n  \
      kvorum keyspace create lock-signal: WITH lock:\n\n\
      POLICY takes the values of --maxmemory-policy. With POLICY noeviction for a job queue, or \
      POLICY allkeys-lru for a cache, both can share a cluster.\n\n\

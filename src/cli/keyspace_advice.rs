@@ -182,7 +182,10 @@ pub(super) fn is_repetition(
         (_, None) => true,
         ("n" | "r" | "w" | "fsync", Some(value)) => has(format!("{name}={value}")),
         ("level", Some(value)) => has(format!("({value})")),
-        ("with", Some(value)) => own.bytes(name) == value.as_bytes(),
+        ("with", Some(value)) => all.iter().any(|named| {
+            let is_same = [named.prefix(), named.bytes(name)].contains(&own.bytes(name));
+            named.prefix() == value.as_bytes() && !own.bytes(name).is_empty() && is_same
+        }),
         (_, Some(value)) => own.bytes(name).eq_ignore_ascii_case(value.as_bytes()),
     })
 }

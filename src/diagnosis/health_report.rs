@@ -12,12 +12,13 @@
 //!  │ restored keys v │ unreadable keys v │ v × (database v │ unreadable key s)
 //!  │ damage in use u8 │ hours since the last scrub + 1 v │ is low on space u8 │ log bytes v
 //!  │ page file bytes v │ release s │ client port is open u8 │ peer port is open u8
-//!  │ looks like a cluster u8 │ Redis's dump s │ systemd unit s │ holds an upgrade u8
-//!  │ outsiders: v × u16
+//!  │ looks like a cluster u8 │ Redis's dump s │ systemd unit s
+//!  │ holders of the upgrade: v × u16 │ has taken its final step u8 │ outsiders: v × u16
+//!  │ directory is gone u8
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields. 0.3.0 sends none of the last seven lines.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last eight lines.
 
 use std::collections::BTreeSet;
 
@@ -101,10 +102,14 @@ pub struct HealthReport {
     pub looks_like_cluster: bool,
     /// The path of an RDB file that Redis has left in its directory.
     pub redis_dump: Option<String>,
-    /// Whether it keeps an upgrade from becoming final.
-    pub holds_upgrade: bool,
+    /// The members that it has last seen to keep an upgrade from becoming final.
+    pub upgrade_holders: BTreeSet<NodeId>,
+    /// Whether the previous release refuses its directory.
+    pub has_taken_final_step: bool,
     /// The nodes that have lately tried to link with it as initial members, and are none.
     pub outsiders: BTreeSet<NodeId>,
+    /// Whether its data directory is no longer where it was opened.
+    pub is_directory_gone: bool,
     /// The systemd unit that runs it.
     pub systemd_unit: Option<String>,
 }
@@ -204,8 +209,10 @@ impl HealthReport {
         }
         put_text(self.redis_dump.as_deref(), &mut out);
         put_text(self.systemd_unit.as_deref(), &mut out);
-        out.put_u8(self.holds_upgrade.into());
+        put_nodes(&self.upgrade_holders, &mut out);
+        out.put_u8(self.has_taken_final_step.into());
         put_nodes(&self.outsiders, &mut out);
+        out.put_u8(self.is_directory_gone.into());
         out
     }
 
@@ -254,8 +261,10 @@ impl HealthReport {
             looks_like_cluster: !at.is_empty() && at.u8()? != 0,
             redis_dump: if at.is_empty() { None } else { decode_text(at)? },
             systemd_unit: if at.is_empty() { None } else { decode_text(at)? },
-            holds_upgrade: !at.is_empty() && at.u8()? != 0,
+            upgrade_holders: if at.is_empty() { BTreeSet::new() } else { decode_nodes(at)? },
+            has_taken_final_step: !at.is_empty() && at.u8()? != 0,
             outsiders: if at.is_empty() { BTreeSet::new() } else { decode_nodes(at)? },
+            is_directory_gone: !at.is_empty() && at.u8()? != 0,
         })
     }
 }
@@ -373,8 +382,10 @@ mod tests {
             is_peer_port_open: false,
             looks_like_cluster: true,
             redis_dump: Some("/data/dump.rdb".to_owned()),
-            holds_upgrade: true,
+            upgrade_holders: BTreeSet::from([NodeId(1)]),
+            has_taken_final_step: true,
             outsiders: BTreeSet::from([NodeId(5)]),
+            is_directory_gone: true,
             systemd_unit: Some("kvorum".to_owned()),
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),

@@ -30,6 +30,7 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
         } else if member.presence != Presence::Unreachable {
             problems
                 .extend(node.disk_failing().or_else(|| node.log_damaged()).or(node.not_ready()));
+            problems.extend(node.directory_gone());
             problems.extend(node.disk_unreadable());
             problems.extend(node.keys_unreadable());
             problems.extend(node.repair_interrupted().or_else(|| node.under_repair()));
@@ -60,6 +61,21 @@ struct NodeHealth<'a> {
 }
 
 impl NodeHealth<'_> {
+    fn directory_gone(&self) -> Option<Problem> {
+        let node = self.member.node();
+        self.report.is_directory_gone.then(|| {
+            let summary = format!("The data directory of {node} was removed or moved while it runs.");
+            Problem::new(ProblemKind::DirectoryGone, Severity::Critical, summary)
+                .effect(format!("{node} loses its copy of all keys when it stops."))
+                .advice("If the directory was moved or unmounted, put it back.")
+                .step(
+                    "Otherwise save the keys now. Then restart the node: its peers refill it, and a \
+                     single node needs the backup restored:",
+                    ["kvorum backup FILE".to_owned()],
+                )
+        })
+    }
+
     /// The command that sends `words` to this member.
     fn redis_cli(&self, words: &str) -> String {
         let address = &self.member.address;

@@ -281,7 +281,7 @@ fn unsafe_settings_name_their_members() {
     report(&mut facts, 2).redis_dump = Some("/a b/dump.rdb".to_owned());
     report(&mut facts, 3).release = Some("0.4.0".to_owned());
     report(&mut facts, 3).looks_like_cluster = true;
-    report(&mut facts, 3).holds_upgrade = true;
+    report(&mut facts, 3).upgrade_holders = nodes(&[3]);
     let expected = [
         "n1 n3 accept clients from other machines without a password.",
         "n2 accepts any machine as a peer.",

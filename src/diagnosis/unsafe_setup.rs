@@ -102,8 +102,8 @@ fn mixed_releases(facts: &ClusterFacts) -> Option<Problem> {
         format!("The members run different releases: {}.", Vec::from_iter(list).join(", "));
     let advice = match holders(facts).is_empty() {
         true => {
-            "Upgrade the others. The last restart rules out a rollback, unless an upgraded member \
-             has `hold-upgrade yes`."
+            "Upgrade the others. The last restart rules out a rollback, unless the upgraded members \
+             have `hold-upgrade yes`."
         }
         false => "Upgrade the others, or roll back.",
     };
@@ -115,7 +115,7 @@ fn mixed_releases(facts: &ClusterFacts) -> Option<Problem> {
 }
 
 fn holders(facts: &ClusterFacts) -> BTreeSet<NodeId> {
-    reporting(facts, |report| report.holds_upgrade)
+    facts.reports().flat_map(|(_, report)| report.upgrade_holders.iter().copied()).collect()
 }
 
 fn held_upgrade(facts: &ClusterFacts) -> Option<Problem> {
@@ -127,9 +127,15 @@ fn held_upgrade(facts: &ClusterFacts) -> Option<Problem> {
              send `CONFIG SET hold-upgrade no`.",
             names(&holders)
         );
-        Problem::new(ProblemKind::UpgradeHeld, Severity::Info, summary)
-            .effect("A rollback stays possible. Features that would rule it out are off.")
-            .advice(step)
+        let finished = reporting(facts, |report| report.has_taken_final_step);
+        let condition = match finished.is_empty() {
+            true => String::new(),
+            false => format!(", but for {} only with an empty data directory", names(&finished)),
+        };
+        let effect = format!(
+            "A rollback stays possible{condition}. Features that would rule it out are off."
+        );
+        Problem::new(ProblemKind::UpgradeHeld, Severity::Info, summary).effect(effect).advice(step)
     })
 }
 

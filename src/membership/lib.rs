@@ -8,7 +8,7 @@
 //! data directory, [`lineage`] and [`resume_points`] those that return with a lost one, and
 //! [`usage`] those that are running out of memory or disk. [`disk_stall`] decides when this node
 //! steps down because its disk hangs. [`history`] tells the directory of another cluster, and
-//! [`divergence`] that of a clone.
+//! [`divergence`] that of a clone. [`upgrade`] decides when a rollback is ruled out.
 
 pub mod actor_pool;
 mod clock_skew;
@@ -25,6 +25,7 @@ pub mod member_settings;
 pub mod peer_state;
 pub mod phi;
 pub mod resume_points;
+pub mod upgrade;
 pub mod usage;
 
 #[cfg(test)]

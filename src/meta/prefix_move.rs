@@ -76,9 +76,9 @@ impl TopologyDocument {
         let before = self.idle_keyspaces()?;
         before.check_new(prefix)?;
         let primary = before.get(primary).ok_or(KeyspaceError::NotFound)?;
-        match primary.has_exclusive_ring() {
+        match primary.is_linear() {
             true => self.start_move(prefix, primary.contract, primary.ring),
-            false => Err(KeyspaceError::SharedRing),
+            false => Err(KeyspaceError::NotLinear),
         }
     }
 

@@ -112,7 +112,7 @@ fn set_home(
     let mut sharing = keyspaces.all().iter().filter(|one| one.ring == ring);
     let is_own = ring.is_some()
         && sharing.clone().any(|one| one.prefix == prefix)
-        && sharing.all(|one| one.prefix.starts_with(prefix) || one.has_exclusive_ring());
+        && sharing.all(|one| one.prefix.starts_with(prefix) || one.is_linear());
     if !prefix.is_empty() && !is_own {
         return Err(RegionError::SharedRing(prefix.to_vec()));
     }

@@ -21,13 +21,13 @@ use kvorum_membership::incarnation::Incarnation;
 use kvorum_membership::lineage::Lineage;
 use kvorum_membership::lost_members::LostMembers;
 use kvorum_membership::resume_points::{DirectoryEnd, ResumePoints};
-use kvorum_peer::message::{Message, UpgradeStance};
+use kvorum_peer::message::Message;
 use kvorum_ring::topology::Epoch;
 use kvorum_runtime::host;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{block_in_place, spawn_blocking};
 use kvorum_runtime::time::sleep;
-use kvorum_runtime::{debug, error, warn};
+use kvorum_runtime::{debug, error, info, warn};
 use kvorum_storage::node_state::state_file::RecordLevel;
 use kvorum_storage::node_state::user_files::UserFile;
 
@@ -43,7 +43,7 @@ use super::linear::files::GroupFiles;
 use super::repair::RepairService;
 use super::replication::Replication;
 use super::resume_history::ResumeHistory;
-use super::upgrade_hold::UpgradeHold;
+use super::topology::upgrade::UpgradeVote;
 
 /// How often to look for what no handshake announces: a removed member, or a finished recovery.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ pub(super) struct DirectoryCheck {
     pub(super) replication: Arc<Replication>,
     pub(super) linear: Arc<LinearService>,
     pub(super) repair: Arc<RepairService>,
-    pub(super) upgrade: Arc<UpgradeHold>,
+    pub(super) upgrade: Arc<UpgradeVote>,
     /// Whether no other start can have used this one's lasting actor, once all members are linked.
     pub(super) is_actor_unique: AtomicBool,
     /// Whether the actors of earlier starts have become spares, or were given up.
@@ -80,9 +80,7 @@ impl DirectoryCheck {
             let peers = self.cluster.peers().map(|peer| self.cluster.routes.node(peer));
             self.cluster.histories.begin_again(peers.collect());
         }
-        if self.cluster.peers().next().is_some() && !self.has_data() {
-            document_gate::on_empty_start(state)?;
-        }
+        self.undo_lone_step()?;
         // A single node has no replica that would merge two of its directories.
         self.is_actor_unique.store(self.cluster.peers().next().is_none(), Ordering::Release);
         self.review();
@@ -114,6 +112,7 @@ impl DirectoryCheck {
         handshake: &HandshakeInfo,
     ) -> io::Result<()> {
         self.pool_histories(peer, handshake.history.as_ref())?;
+        self.undo_lone_step()?;
         document_gate::on_handshake(&self.engine.node_state, handshake.capabilities)?;
         if let Some(remembered) = handshake.incarnations.get(self.cluster.id()) {
             self.check_incarnation(remembered)?;
@@ -277,11 +276,8 @@ impl DirectoryCheck {
     }
 
     /// The same for the stance of `peer` on an upgrade.
-    pub(super) fn on_upgrade_stance(&self, peer: MemberIndex, stance: UpgradeStance) -> bool {
+    pub(super) fn on_upgrade_stance(&self, peer: MemberIndex, stance: u8) -> bool {
         self.handle_message(peer, || {
-            if stance == UpgradeStance::Finished {
-                document_gate::on_finished_elsewhere(&self.engine.node_state)?;
-            }
             self.upgrade.on_stance(peer, stance);
             self.review_record_level();
             Ok(())
@@ -365,13 +361,37 @@ impl DirectoryCheck {
         document_gate::due_level(state, &self.cluster, &self.replication, &self.upgrade)
     }
 
-    fn review_record_level(&self) {
-        if let Some(level) = self.due_record_level()
-            && let Err(why) = self.engine.node_state.allow(level)
-        {
-            debug!(%why, "cannot persist the members' capabilities; JSON writes wait for that");
+    /// Whether this node has finished an upgrade by itself, and has then found its cluster before it
+    /// stored a key, or anything else that the previous release cannot read.
+    fn has_taken_lone_step(&self) -> bool {
+        let has_keys =
+            |group: &Arc<Engine>| group.vnodes().any(|it| group.store.counts(it).key_count > 0);
+        let state = &self.engine.node_state;
+        state.has_taken_final_step()
+            && !state.has_known_peers()
+            && self.cluster.peers().next().is_some()
+            && !self.has_data()
+            && !self.engine.attached().iter().any(has_keys)
+            && !self.cluster.topology().keyspaces().has_further_prefixes()
+    }
+
+    fn undo_lone_step(&self) -> io::Result<()> {
+        match self.has_taken_lone_step() {
+            true => self.engine.node_state.allow_at_most(RecordLevel::Documents),
+            false => Ok(()),
         }
-        self.upgrade.announce();
+    }
+
+    fn review_record_level(&self) {
+        let (state, due) = (&self.engine.node_state, self.due_record_level());
+        match self.undo_lone_step().and_then(|()| due.map_or(Ok(()), |level| state.allow(level))) {
+            Ok(()) if due == Some(RecordLevel::LATEST) => {
+                info!("all members run this release; the previous one now refuses this directory");
+            }
+            Ok(()) => {}
+            Err(why) => debug!(%why, "cannot persist the members' capabilities; JSON writes wait"),
+        }
+        self.upgrade.update();
     }
 
     fn are_all_linked(&self) -> bool {
@@ -405,6 +425,7 @@ impl DirectoryCheck {
         self.history.is_persisted()
             && self.cluster.histories.is_persisted()
             && self.due_record_level().is_none()
+            && !self.has_taken_lone_step()
             && self.engine.node_state.lineage().is_intact()
             && self.engine.actor() == self.checked_actor()
             && !self.can_check_pool()
@@ -424,6 +445,7 @@ impl DirectoryCheck {
         loop {
             sleep(interval).await;
             interval = REVIEW_INTERVAL.min(interval * 5 / 4);
+            self.upgrade.update();
             if !self.poll_removed_disk() && self.is_settled() {
                 continue;
             }

@@ -3,8 +3,9 @@
 //!
 //! 0.2.0 gets no link here, but a peer of 0.3.0 may pass writes on to it. So a node allows documents
 //! once it has seen every member. It allows patches once it is linked to every member, all read
-//! them, all agree on who the members are, and none [holds the upgrade](crate::upgrade_hold); until
-//! then it writes whole documents. It also allows what a peer allows already.
+//! them, all agree on who the members are, and none [holds the upgrade](kvorum_membership::upgrade);
+//! until then it writes whole documents. It also allows documents once a peer does, and patches once
+//! most members do.
 //!
 //! Each step of a cluster is final. It is first written to the node's state file, in a format that the earlier
 //! release refuses, and that release gets no link afterwards.
@@ -17,21 +18,14 @@ use kvorum_storage::node_state::state_file::RecordLevel;
 use super::cluster::Cluster;
 use super::cluster::capabilities::{Capabilities, Capability};
 use super::replication::Replication;
-use super::upgrade_hold::UpgradeHold;
-
-/// Handles the news that a peer has finished the upgrade.
-pub(super) fn on_finished_elsewhere(state: &NodeState) -> io::Result<()> {
-    state.allow(RecordLevel::LATEST)
-}
-
-/// Handles the start of a member that has no data. What it has decided alone binds no cluster.
-pub(super) fn on_empty_start(state: &NodeState) -> io::Result<()> {
-    if state.has_known_peers() { Ok(()) } else { state.allow_at_most(RecordLevel::Documents) }
-}
+use super::topology::upgrade::UpgradeVote;
 
 /// Handles the capabilities in a peer's handshake. After an error the link must not come up.
 pub(super) fn on_handshake(state: &NodeState, peer: Capabilities) -> io::Result<()> {
-    state.allow(peer.record_level())
+    match peer.has(Capability::DocumentsAllowed) {
+        true => state.allow(RecordLevel::Documents),
+        false => Ok(()),
+    }
 }
 
 /// The level that this node does not allow yet, although all members can read it.
@@ -39,17 +33,19 @@ pub(super) fn due_level(
     state: &NodeState,
     cluster: &Cluster,
     replication: &Replication,
-    hold: &UpgradeHold,
+    upgrade: &UpgradeVote,
 ) -> Option<RecordLevel> {
     let are_patches_read = replication.do_all_support(Capability::DocumentPatches);
-    let level = if are_patches_read && cluster.is_topology_confirmed() && hold.do_all_consent() {
+    let do_all_agree =
+        are_patches_read && cluster.is_topology_confirmed() && upgrade.do_all_consent();
+    let level = if do_all_agree || upgrade.have_most_finished() {
         RecordLevel::LATEST
     } else if replication.unseen_member().is_none() {
         RecordLevel::Documents
     } else {
         RecordLevel::Basic
     };
-    (!state.allows(level)).then_some(level)
+    (state.stored_level() < level).then_some(level)
 }
 
 #[cfg(test)]
@@ -68,20 +64,18 @@ mod tests {
         let open = || NodeState::open(dir.path(), layout, &[identity]).unwrap();
         let has_format =
             |head| std::fs::read_to_string(dir.path().join("life")).unwrap().starts_with(head);
-        let with_patches = Capabilities::supported();
-        let with_documents = with_patches.without(Capability::PatchesAllowed);
+        let with_documents = Capabilities::supported();
         let basic = with_documents.without(Capability::DocumentsAllowed);
         for (peer, head, own) in [
             (basic, "kvorum-life 3", basic),
             (with_documents, "kvorum-life 4", with_documents),
-            (with_patches, "kvorum-life 5", with_patches),
-            (with_documents, "kvorum-life 5", with_patches),
+            (basic, "kvorum-life 4", with_documents),
         ] {
             on_handshake(&open(), peer).unwrap();
             assert!(has_format(head), "{head}");
             assert_eq!(Capabilities::supported().announced(&open()), own);
         }
-        on_empty_start(&open()).unwrap();
-        assert_eq!(Capabilities::supported().announced(&open()), with_documents);
+        open().allow(RecordLevel::LATEST).unwrap();
+        assert!(has_format("kvorum-life 5"));
     }
 }

@@ -58,7 +58,6 @@ pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod topology;
-mod upgrade_hold;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -102,7 +101,6 @@ use repair::RepairService;
 use replication::Replication;
 use request::Executor;
 use topology::TopologyService;
-use upgrade_hold::UpgradeHold;
 
 /// Interval between checks for timeouts and expired keys.
 const TICK: Duration = Duration::from_millis(50);
@@ -139,8 +137,6 @@ pub struct Node {
     regions: Arc<regions::RegionService>,
     /// Applies `maxmemory` and `maxdisk`.
     pub limiter: Arc<DataLimiter>,
-    /// Applies `hold-upgrade`.
-    pub upgrade: Arc<UpgradeHold>,
     /// Changes the members, keyspaces and users.
     pub topology: Arc<TopologyService>,
     /// Its parts of the running backups.
@@ -189,8 +185,6 @@ impl Node {
         linear.prepare(&cluster.topology());
         let regions = regions::RegionService::new(&executor, &repair);
         let limiter = Arc::new(DataLimiter::new(&executor, &repair));
-        let upgrade =
-            Arc::new(UpgradeHold::new(&engine, &cluster, &replication, options.holds_upgrade));
         let topology =
             TopologyService::new(&executor, &linear, &repair, &regions, &limiter, options);
         Arc::new(Node {
@@ -200,7 +194,7 @@ impl Node {
                 replication: replication.clone(),
                 linear: linear.clone(),
                 repair: repair.clone(),
-                upgrade: upgrade.clone(),
+                upgrade: topology.upgrade.clone(),
                 is_actor_unique: AtomicBool::new(false),
                 is_pool_checked: AtomicBool::new(false),
                 history: resume_history::ResumeHistory::default(),
@@ -210,7 +204,6 @@ impl Node {
             outsiders: outsiders::Outsiders::default(),
             regions,
             limiter,
-            upgrade,
             topology: Arc::new(topology),
             backups: Arc::new(backup::Backups::new(&executor, &linear, &repair)),
             busy: busy_detector::BusyDetector::new(),

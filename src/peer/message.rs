@@ -63,27 +63,6 @@ pub enum CheckResponse<'a> {
     NotQuorumEligible,
 }
 
-/// What a member says to the final step of an upgrade. The value is its code on the wire.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum UpgradeStance {
-    /// No member may take it.
-    Held = 0,
-    /// It consents.
-    Ready = 1,
-    /// It has taken it.
-    Finished = 2,
-}
-
-impl UpgradeStance {
-    const ALL: [UpgradeStance; 3] = [Self::Held, Self::Ready, Self::Finished];
-
-    fn decode(mut cursor: Cursor<'_>) -> Result<UpgradeStance, WireError> {
-        let stance = Self::ALL.get(usize::from(cursor.u8()?)).copied();
-        cursor.end()?;
-        stance.ok_or(WireError::Malformed("upgrade stance"))
-    }
-}
-
 /// One message between peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Message<'a> {
@@ -274,8 +253,8 @@ pub enum Message<'a> {
     },
     /// Whether the sender holds an upgrade open. Sent only to peers that support it.
     Upgrade {
-        /// The sender's stance.
-        stance: UpgradeStance,
+        /// A `membership::upgrade::UpgradeStance`.
+        stance: u8,
     },
     /// Keys that clients have read at the sender. Sent only to peers that support read reports.
     ReadReport {
@@ -633,9 +612,7 @@ impl<'a> Message<'a> {
             Message::MemberSettings { body } => {
                 MessageHeader::new(kind::MEMBER_SETTINGS).finish(body, out)
             }
-            Message::Upgrade { stance } => {
-                MessageHeader::new(kind::UPGRADE).finish(&[stance as u8], out)
-            }
+            Message::Upgrade { stance } => MessageHeader::new(kind::UPGRADE).finish(&[stance], out),
             Message::Fork { fork, is_new } => {
                 header_with_u64(kind::FORK, fork).finish(&[u8::from(is_new)], out)
             }
@@ -812,7 +789,11 @@ impl<'a> Message<'a> {
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: cursor.rest() },
             kind::EXPIRY_PROOF => Message::ExpiryProof { body: cursor.rest() },
             kind::MEMBER_SETTINGS => Message::MemberSettings { body: cursor.rest() },
-            kind::UPGRADE => Message::Upgrade { stance: UpgradeStance::decode(cursor)? },
+            kind::UPGRADE => {
+                let stance = cursor.u8()?;
+                cursor.end()?;
+                Message::Upgrade { stance }
+            }
             kind::FORK => Message::Fork { fork: cursor.u64()?, is_new: read_final_bool(cursor)? },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },
             kind::PUT_ACK => Message::PutAck { id: cursor.u64()?, ok: read_final_bool(cursor)? },

@@ -13,8 +13,8 @@
 //! This holds for keys that stay in their ring. Another N or layout needs a [prefix
 //! move](super::prefix_move).
 //!
-//! A keyspace with a ring to itself can get *further prefixes*, so that one request can use the keys
-//! of all. Each is stored as a younger keyspace with the same ring and contract.
+//! A `linear` keyspace can get *further prefixes*, so that one request can use the keys of all. Each
+//! is stored as a younger keyspace with the same ring and contract, and has no policy of its own.
 //!
 //! Invariant: keyspaces are unique and sorted by prefix, so each precedes all that are nested in
 //! it.
@@ -26,7 +26,6 @@ use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::keyspace_ring::{KeyspaceRing, Ring, decode_ring};
-use super::layout::Layout;
 use super::prefix_move::PrefixMove;
 use super::region::RegionError;
 
@@ -58,11 +57,6 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Whether no other keyspace gets its ring by asking for the same settings.
-    pub fn has_exclusive_ring(&self) -> bool {
-        self.is_linear() || self.ring.is_some_and(|ring| ring.layout() == Layout::Together)
-    }
-
     /// Whether its level is `linear`.
     pub fn is_linear(&self) -> bool {
         self.contract.is_some_and(|contract| contract.linear_fsync().is_some())
@@ -90,8 +84,8 @@ pub enum KeyspaceError {
     NoVnodesLeft,
     /// Earlier changes have not settled yet.
     Unsettled,
-    /// The keyspace that is to get a further prefix shares its ring with others anyway.
-    SharedRing,
+    /// The keyspace that is to get a further prefix is not `linear`.
+    NotLinear,
     /// The `linear` keyspace still has this further prefix.
     HasFurtherPrefix(Vec<u8>),
     /// Its `HOME` or `REGIONS` cannot work.
@@ -113,10 +107,7 @@ impl fmt::Display for KeyspaceError {
                 write!(f, "the keyspace already exists with {contract}: drop it first")
             }
             KeyspaceError::NotFound => f.write_str("there is no keyspace with this prefix"),
-            KeyspaceError::SharedRing => f.write_str(
-                "WITH needs a keyspace with LEVEL linear or LAYOUT together. Others share their \
-                 replicas anyway: create this prefix with the same options",
-            ),
+            KeyspaceError::NotLinear => f.write_str("WITH needs a keyspace with LEVEL linear"),
             KeyspaceError::HasFurtherPrefix(prefix) => {
                 write!(f, "drop its further prefix \"{}\" first", prefix.escape_ascii())
             }
@@ -156,12 +147,13 @@ impl Keyspaces {
 
     /// The keyspace of which `one` is a further prefix, if it is one.
     pub fn primary_of(&self, one: &Keyspace) -> Option<&Keyspace> {
-        let is_nested = self.older_enclosing(one).is_some_and(|outer| outer.ring == one.ring);
-        if !one.has_exclusive_ring() || is_nested && !one.is_linear() {
-            return None;
-        }
-        let is_alike = |other: &&Keyspace| (other.ring, other.contract) == (one.ring, one.contract);
-        self.older_than(one).filter(is_alike).min_by_key(|other| other.since)
+        let ring = one.is_linear().then_some(one.ring)?;
+        self.older_than(one).filter(|other| other.ring == ring).min_by_key(|other| other.since)
+    }
+
+    /// Whether any keyspace has several prefixes.
+    pub fn has_further_prefixes(&self) -> bool {
+        self.0.iter().any(|one| self.primary_of(one).is_some())
     }
 
     /// The prefix by which the groups of a keyspace are named, given any of its prefixes.
@@ -181,7 +173,22 @@ impl Keyspaces {
 
     /// The eviction policy of a key; `None` if it is that of the default keyspace.
     pub fn policy_of(&self, key: &[u8]) -> Option<EvictionPolicy> {
-        self.0.iter().rev().find_map(|one| one.policy.filter(|_| key.starts_with(&one.prefix)))
+        self.policy_beyond(key, &[])
+    }
+
+    /// A further prefix leads to its first one, unless the search has `visited` that: a keyspace may
+    /// lie within one of its own prefixes.
+    fn policy_beyond(&self, key: &[u8], visited: &[&Keyspace]) -> Option<EvictionPolicy> {
+        for one in self.0.iter().rev().filter(|one| key.starts_with(&one.prefix)) {
+            match self.primary_of(one).filter(|primary| !visited.contains(primary)) {
+                _ if one.policy.is_some() => return one.policy,
+                Some(primary) => {
+                    return self.policy_beyond(&primary.prefix, &[visited, &[primary]].concat());
+                }
+                None => {}
+            }
+        }
+        None
     }
 
     /// Sets or clears the eviction policy of a keyspace.
@@ -193,7 +200,8 @@ impl Keyspaces {
         prefix: &[u8],
         policy: Option<EvictionPolicy>,
     ) -> Result<Keyspaces, KeyspaceError> {
-        let index = self.position(prefix).ok().filter(|&index| self.0[index].contract.is_some());
+        let index = self.position(self.first_prefix(prefix)).ok();
+        let index = index.filter(|&index| self.0[index].contract.is_some());
         let mut all = self.clone();
         all.0[index.ok_or(KeyspaceError::NotFound)?].policy = policy;
         Ok(all)
@@ -343,7 +351,7 @@ impl Keyspaces {
         }
         // Its groups are numbered by its epoch, and end with it.
         let is_further = |one: &&Keyspace| self.primary_of(one) == Some(&self.0[index]);
-        if let Some(further) = self.0.iter().filter(|one| one.is_linear()).find(is_further) {
+        if let Some(further) = self.0.iter().find(is_further) {
             return Err(KeyspaceError::HasFurtherPrefix(further.prefix.clone()));
         }
         let enclosing = self.contracts_in_force(self.enclosing(index, prefix), default);

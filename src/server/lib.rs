@@ -70,7 +70,7 @@ fn member_settings(node: &Node, settings: &Settings) -> MemberSettings {
 fn apply_settings(node: &Node, settings: &Settings) {
     node.engine.set_maxmemory(settings.maxmemory);
     node.limiter.set_own_settings(member_settings(node, settings), None);
-    node.upgrade.set_held(settings.hold_upgrade);
+    node.topology.upgrade.set_held(settings.hold_upgrade);
     node.engine.set_fsync(settings.fsync);
     node.engine.scrubber.set_rate(settings.scrub_rate);
     node.cluster.disk.set_timeout(settings.disk_stall_timeout);

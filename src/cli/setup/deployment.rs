@@ -56,6 +56,9 @@ impl Deployment {
     pub(super) fn warning(&self) -> Option<&'static str> {
         match self.members.len() {
             1 => Some("one node has the only copy of the data; a failover needs three"),
+            2 if self.level == ConsistencyLevel::Eventual => Some(
+                "two nodes acknowledge a write that only one has, so a failover can lose it; use three",
+            ),
             2 => Some("two nodes take no writes while either is down; a failover needs three"),
             _ => (self.purpose == Purpose::Programs && self.level != ConsistencyLevel::Linear)
                 .then_some("below linear, a failure can grant a lock twice or apply half a script"),

@@ -80,8 +80,8 @@ linear-fsync = "always""#
 level = "quorum""#
         }
         ConsistencyLevel::Eventual => {
-            r#"# A write is on two nodes before its reply. In a partition, a read may be stale, and a lock can be
-# granted twice.
+            r#"# With three nodes or more, a write is on two before its reply. In a partition, a read may be stale,
+# and a lock can be granted twice.
 level = "eventual""#
         }
     }

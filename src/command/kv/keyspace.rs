@@ -133,7 +133,7 @@ pub enum KeyspaceOptionError {
     InvalidFsync,
     /// Level `linear` is given an R or W.
     QuorumAtLinear,
-    /// WITH is given an option that the named keyspace decides.
+    /// WITH is combined with another option.
     OptionBesideWith,
 }
 
@@ -159,7 +159,7 @@ impl fmt::Display for KeyspaceOptionError {
                 "LEVEL linear takes no R or W: it has one leader, and uses majorities of N",
             ),
             KeyspaceOptionError::OptionBesideWith => f.write_str(
-                "WITH takes its settings from the keyspace that it names, and only POLICY beside it",
+                "WITH takes no other option: the keyspace that it names has the settings",
             ),
             KeyspaceOptionError::UnknownLayout => f.write_str("LAYOUT must be together or spread"),
             KeyspaceOptionError::UnknownPolicy => {
@@ -191,16 +191,13 @@ pub fn parse_policy(options: &[&[u8]]) -> Result<Option<EvictionPolicy>, Keyspac
 /// The keyspace that WITH names among the options after the prefix, if it is there.
 ///
 /// # Errors
-/// It is combined with another option than POLICY.
+/// It is combined with another option.
 pub fn parse_primary<'a>(options: &[&'a [u8]]) -> Result<Option<&'a [u8]>, KeyspaceOptionError> {
-    let (pairs, rest) = options.as_chunks::<2>();
-    let Some(&[_, primary]) = pairs.iter().find(|[name, _]| is_keyword(name, "with")) else {
-        return Ok(None);
-    };
-    match (pairs.iter().filter(|[name, _]| !is_keyword(name, "policy")).count(), rest) {
-        (1, []) => Ok(Some(primary)),
-        (_, []) => Err(KeyspaceOptionError::OptionBesideWith),
-        _ => Err(KeyspaceOptionError::Syntax),
+    let is_there = options.as_chunks::<2>().0.iter().any(|[name, _]| is_keyword(name, "with"));
+    match options {
+        _ if !is_there => Ok(None),
+        [_, primary] => Ok(Some(primary)),
+        _ => Err(KeyspaceOptionError::OptionBesideWith),
     }
 }
 

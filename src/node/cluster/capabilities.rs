@@ -25,10 +25,8 @@ pub(crate) enum Capability {
     Histories = 51,
     /// [Copies of keys](kvorum_anti_entropy::key_copy) for damaged replicas, and scrubs.
     KeyCopies = 52,
-    /// Reads [patches of documents](kvorum_value::document_patch).
+    /// Reads [patches of documents](kvorum_value::document_patch), and stances on an upgrade.
     DocumentPatches = 53,
-    /// The cluster [takes them](crate::document_gate). Depends on the node's state.
-    PatchesAllowed = 54,
     /// Reads the free disk in a [heartbeat](kvorum_membership::heartbeat).
     FreeDisk = 55,
     /// Runs [chains](crate::common::chain).
@@ -36,12 +34,6 @@ pub(crate) enum Capability {
     /// Runs CLIENT's subcommands for a peer, and [takes redirected invalidations](crate::pubsub::redirect).
     RemoteClients = 57,
 }
-
-/// The capability by which a node announces that it allows each level of records.
-const LEVELS: [(RecordLevel, Capability); 2] = [
-    (RecordLevel::Documents, Capability::DocumentsAllowed),
-    (RecordLevel::DocumentPatches, Capability::PatchesAllowed),
-];
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -64,7 +56,6 @@ impl Capabilities {
         Capability::Histories,
         Capability::KeyCopies,
         Capability::DocumentPatches,
-        Capability::PatchesAllowed,
         Capability::FreeDisk,
         Capability::Chains,
         Capability::RemoteClients,
@@ -75,16 +66,12 @@ impl Capabilities {
         if host::simulates_previous_release() { Self::PREVIOUS } else { Self::CURRENT }
     }
 
-    /// These, without the levels of records that `state` does not allow yet.
+    /// These, without documents if `state` does not allow them yet.
     pub(crate) fn announced(self, state: &NodeState) -> Capabilities {
-        let refused = LEVELS.iter().filter(|(level, _)| !state.allows(*level));
-        refused.fold(self, |rest, &(_, capability)| rest.without(capability))
-    }
-
-    /// The records that their node allows.
-    pub(crate) fn record_level(self) -> RecordLevel {
-        let allowed = LEVELS.iter().filter(|(_, capability)| self.has(*capability));
-        allowed.map(|&(level, _)| level).max().unwrap_or_default()
+        match state.allows(RecordLevel::Documents) {
+            true => self,
+            false => self.without(Capability::DocumentsAllowed),
+        }
     }
 
     /// Whether they are of a release before the previous one.

@@ -226,7 +226,7 @@ impl Cluster {
             );
             return refuse(PeerMismatch::Release, why);
         };
-        if node_state.is_upgrade_finished()
+        if node_state.has_taken_final_step()
             && !handshake.capabilities.has(Capability::DocumentPatches)
         {
             let why = format!(

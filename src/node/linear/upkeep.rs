@@ -43,12 +43,12 @@ pub(super) async fn keep_up(handle: Arc<DriverHandle>, links: Arc<GroupLinks>) {
             group.serve_lock_waiters(&mut batch);
         }
         // Their keys may change elsewhere from now on.
-        if std::mem::replace(&mut served_term, term) != term
-            || term.is_none() && group.blocked.any()
-        {
-            node.router.reroute_group_blocked(&mut batch, group);
-        }
+        let has_ended = std::mem::replace(&mut served_term, term) != term
+            || term.is_none() && group.blocked.any();
         let (heard_at, now) = (links.heard_at(), links.clock.now());
+        if has_ended || now >= next_tick && group.blocked.any() {
+            node.router.reroute_group_blocked(&mut batch, group, has_ended);
+        }
         let silence_ms = |peer| heard_at.get(&peer).map_or(u64::MAX, |at| now.since(*at));
         let route = group.route();
         if let GroupRoute::Forward(former) = std::mem::replace(&mut last_route, route)

@@ -218,6 +218,7 @@ impl TopologyService {
                         lines.extend(planned_layout(&facts, &change, topology));
                         lines.extend(weakening_lines(&view.document, (&to.members, &to.regions)));
                         lines.extend(self.address_clashes(&to.members));
+                        lines.extend(self.upgrade.warning_of_change(&to.members));
                         write_lines(&lines, out);
                     }
                     Err(why) => return reply_error(out, why),

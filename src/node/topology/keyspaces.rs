@@ -145,7 +145,7 @@ impl TopologyService {
             quorum: self.cluster.quorum_of(prefix),
             is_linear: topology.is_linear(keyspaces.ring_of(prefix)),
             layout: self.layout_of(keyspaces.ring_of(prefix)),
-            policy: keyspaces.of(prefix).and_then(|one| one.policy),
+            policy: keyspaces.of(keyspaces.first_prefix(prefix)).and_then(|one| one.policy),
             scope: topology.scope_of(keyspaces.ring_of(prefix)).cloned(),
             primary: Some(keyspaces.first_prefix(prefix)).filter(|it| *it != prefix).map(Vec::from),
             state,
@@ -173,7 +173,7 @@ impl TopologyService {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        let mut policy = match parse_policy(request.args.get(3..).unwrap_or_default()) {
+        let policy = match parse_policy(request.args.get(3..).unwrap_or_default()) {
             Ok(policy) => policy,
             Err(why) => return reply_error(out, format!("ERR {why}")),
         };
@@ -220,9 +220,6 @@ impl TopologyService {
         };
         let (service, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
         let prefix = request.args[2].to_vec();
-        if let MetaRequest::AddPrefix(_, primary) = &proposal {
-            policy = policy.or_else(|| self.cluster.topology().keyspaces().get(primary)?.policy);
-        }
         spawn(async move {
             let mut reply = Reply::new(protocol);
             let is_created = service.created_contract(&proposal).is_some();

@@ -11,6 +11,7 @@ mod linear;
 pub(crate) mod meta_driver;
 pub mod prefix_move;
 pub mod progress;
+pub mod upgrade;
 pub(super) mod users;
 
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub struct TopologyService {
     repair: Arc<RepairService>,
     regions: Arc<RegionService>,
     limiter: Arc<DataLimiter>,
+    /// Applies `hold-upgrade`.
+    pub upgrade: Arc<upgrade::UpgradeVote>,
     meta: meta_driver::MetaDriver,
     prefix_search: prefix_move::PrefixSearch,
     users: users::UserReplication,
@@ -63,6 +66,7 @@ impl TopologyService {
             repair: repair.clone(),
             regions: regions.clone(),
             limiter: limiter.clone(),
+            upgrade: Arc::new(upgrade::UpgradeVote::new(executor, options.holds_upgrade)),
             meta: meta_driver::MetaDriver::new(options.contract, (options.region, options.zone)),
             prefix_search: Default::default(),
             users: Default::default(),

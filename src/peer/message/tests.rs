@@ -114,7 +114,7 @@ impl OwnedTestMessage {
             kind::AUTHOR_PROGRESS => Message::AuthorProgress { body: bytes },
             kind::EXPIRY_PROOF => Message::ExpiryProof { body: bytes },
             kind::MEMBER_SETTINGS => Message::MemberSettings { body: bytes },
-            kind::UPGRADE => Message::Upgrade { stance: UpgradeStance::ALL[usize::from(a % 3)] },
+            kind::UPGRADE => Message::Upgrade { stance: a },
             kind::FORK => Message::Fork { fork: id, is_new: a & 1 == 1 },
             kind::GC_WATERMARKS => Message::GcWatermarks { body: bytes },
             other => panic!("no sample for message kind {other}"),

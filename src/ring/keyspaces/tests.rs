@@ -142,3 +142,40 @@ proptest! {
         prop_assert_eq!(decoded, all);
     }
 }
+
+/// Keyspaces from the oldest on: a prefix, its `linear` ring if it has one, and its policy.
+fn with_groups(list: &[(&str, Option<u16>, Option<EvictionPolicy>)]) -> Keyspaces {
+    let linear = Contract::linear(3, kvorum_base::fsync::FsyncPolicy::Always).unwrap();
+    let keyspace = |(since, &(prefix, ring, policy)): (u64, &(&str, Option<u16>, _))| Keyspace {
+        prefix: prefix.into(),
+        contract: Some(if ring.is_some() { linear } else { of(DEFAULT) }),
+        previous: Vec::new(),
+        since,
+        ring: ring.and_then(|nth| KeyspaceRing::allocate(16, 16 + nth, 3, 1)),
+        policy,
+    };
+    let mut all = Vec::from_iter((2..).zip(list).map(keyspace));
+    all.sort_by(|one, other| one.prefix.cmp(&other.prefix));
+    Keyspaces(all)
+}
+
+#[test]
+fn further_prefix_has_the_policy_in_effect_for_its_first() {
+    use EvictionPolicy::{AllKeysLfu, AllKeysLru, NoEviction};
+    let all = with_groups(&[
+        ("app:", None, Some(NoEviction)),
+        ("cache:", None, Some(AllKeysLru)),
+        ("app:queue:x", Some(0), None),
+        ("app:queue:", Some(0), None),
+        ("cache:unacked", Some(0), None),
+        ("cache:unacked:nested", Some(1), None),
+        ("lock:", Some(2), None),
+        ("cache:signal", Some(2), None),
+    ]);
+    let of_queue = ["app:queue:x", "app:queue:", "cache:unacked", "cache:unacked:nested"];
+    let policies = |all: &Keyspaces| of_queue.map(|key| all.policy_of(key.as_bytes()));
+    assert_eq!(policies(&all), [Some(NoEviction); 4]);
+    assert_eq!(all.policy_of(b"cache:signal"), None);
+    let altered = all.with_policy(b"cache:unacked", Some(AllKeysLfu)).unwrap();
+    assert_eq!(policies(&altered), [Some(AllKeysLfu); 4]);
+}

@@ -1,5 +1,8 @@
 //! A keyspace of level `linear` beside keyspaces of the other levels.
 
+use std::time::Duration;
+
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::{await_keyspaces_active, create_keyspace};
 use crate::support::client::{Client, Value};
@@ -309,8 +312,8 @@ fn further_prefix_is_rejected_with_its_reason() {
         assert_eq!(run(&cluster, 1, "SET used:a 1"), Value::ok());
         for (words, reason) in [
             ("m: WITH none:", "there is no keyspace \"none:\""),
-            ("m: WITH q:", "WITH needs a keyspace with LEVEL linear or LAYOUT together"),
-            ("m: WITH l: N 5", "only POLICY beside it"),
+            ("m: WITH q:", "WITH needs a keyspace with LEVEL linear"),
+            ("m: WITH l: N 5", "takes no other option"),
             ("m: WITH", "syntax error"),
             ("q: WITH l:", "already exists"),
             ("used: WITH l:", "there are keys with this prefix"),
@@ -319,5 +322,26 @@ fn further_prefix_is_rejected_with_its_reason() {
             assert!(reply.contains(reason), "{words}: {reply}");
         }
         assert_eq!(run(&cluster, 3, "GET used:a"), Value::bulk("1"));
+    });
+}
+
+#[test]
+fn blocked_client_is_released_when_its_prefix_leaves_the_group() {
+    simulate(|| {
+        let cluster = start(Options::new(3, 3, 1, 2));
+        create_keyspace(&cluster, 1, "m: WITH l:");
+        for (key, change) in [("m:a", "DROP m:"), ("l:inner:a", "CREATE l:inner: LEVEL linear")] {
+            let mut waiters = [1, 2, 3].map(|node| connect(&cluster, node));
+            let mut bystander = connect(&cluster, 1);
+            bystander.send(&["BLPOP", "l:other", "0"]).expect("sent");
+            waiters.iter_mut().for_each(|it| it.send(&["BLPOP", key, "0"]).expect("sent"));
+            thread::sleep(Duration::from_secs(1));
+            assert_eq!(run(&cluster, 2, &format!("KV.KEYSPACE {change}")), Value::ok());
+            for waiter in &mut waiters {
+                assert_eq!(waiter.receive().expect("a reply").error_code(), Some("TRYAGAIN"));
+            }
+            assert_eq!(run(&cluster, 3, "RPUSH l:other job"), Value::Integer(1));
+            assert_eq!(line(&bystander.receive().expect("a reply")), r#"*2 "l:other" "job""#);
+        }
     });
 }

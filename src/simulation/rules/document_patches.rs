@@ -325,13 +325,12 @@ fn one_member_holds_an_upgrade_open_until_it_lets_go() {
         let reply = cluster.client(2).run("KV.KEYSPACE CREATE m: WITH l:").unwrap().text();
         assert!(reply.contains("needs a finished upgrade"), "{reply}");
 
-        // n2 and n3 cannot see that all members are there, and learn of the step from n1.
-        cluster.partition(&[2], &[3]);
-        settle();
+        let plan = run(&cluster, 2, "KV.CLUSTER PLAN REMOVE n1").text();
+        assert!(plan.contains("the upgrade would become final"), "{plan}");
+
         assert_eq!(run(&cluster, 1, "CONFIG SET hold-upgrade no"), Value::ok());
         settle();
         assert_eq!(count_finished(&cluster), 3);
-        cluster.heal();
         assert_eq!(run(&cluster, 1, "CONFIG SET hold-upgrade yes"), Value::ok());
         settle();
         assert!(logged_per_edit(&cluster, 3, &mut model) < 500);
@@ -351,5 +350,28 @@ fn member_that_returns_with_a_hold_has_withdrawn_its_consent() {
         cluster.restart(1);
         settle();
         assert_eq!(count_finished(&cluster), 0);
+    });
+}
+
+/// Alone, a node takes the final step at once.
+#[test]
+fn node_that_has_run_alone_ends_no_hold() {
+    simulate(|| {
+        PREVIOUS_RELEASE_ON.set(vec![3]);
+        let (mut cluster, mut model) = (start(3, EVENTUAL, ""), track(200));
+        set(&cluster, "k", &model);
+        assert_eq!(run(&cluster, 2, "CONFIG SET hold-upgrade yes"), Value::ok());
+        restart_as(&mut cluster, 3, false);
+        assert!(cluster.terminate(1).success());
+        let life = String::from_utf8(cluster.read_file(1, "life").unwrap()).unwrap();
+        let lines = life.split_inclusive('\n').filter(|line| !line.starts_with("check "));
+        let life = String::from_iter(lines).replace("kvorum-life 4", "kvorum-life 5");
+        cluster.write_file(1, "life", life.as_bytes());
+        cluster.restart(1);
+        settle();
+        assert!(logged_per_edit(&cluster, 3, &mut model) > 4_000);
+        assert_eq!(count_finished(&cluster), 1);
+        let status = run(&cluster, 3, "KV.DIAGNOSE").text();
+        assert!(status.contains("for n1 only with an empty data directory"), "{status}");
     });
 }

@@ -106,6 +106,8 @@ pub struct NodeState {
     has_sole_copies: AtomicBool,
     /// As in `state_file`. Every write reads it.
     record_level: AtomicU8,
+    /// Whether the peers' directories are at [`RecordLevel::LATEST`] too.
+    is_step_confirmed: AtomicBool,
     /// Orders writes of the file `group` with [`NodeState::check_incarnation`], and those of
     /// `users` too with [`NodeState::compact_journals`]. Taken before `state_writes`.
     raft_writes: Mutex<()>,
@@ -258,6 +260,7 @@ impl NodeState {
             log_owner: LogOwner::of(&state),
             has_sole_copies: state.has_sole_copies.into(),
             record_level: (state.record_level as u8).into(),
+            is_step_confirmed: true.into(),
             state_file: Mutex::new(state),
             state_writes: Mutex::new(()),
             latest_incarnations: Mutex::new(met.clone()),
@@ -312,6 +315,25 @@ impl NodeState {
     /// The records that the cluster takes.
     #[inline]
     pub fn record_level(&self) -> RecordLevel {
+        match self.is_step_confirmed.load(Ordering::Relaxed) {
+            true => self.stored_level(),
+            false => self.stored_level().min(RecordLevel::Documents),
+        }
+    }
+
+    /// Records whether the peers have taken the final step of the upgrade.
+    pub fn set_step_confirmed(&self, is_confirmed: bool) {
+        self.is_step_confirmed.store(is_confirmed, Ordering::Relaxed);
+    }
+
+    /// Whether the previous release refuses this directory.
+    pub fn has_taken_final_step(&self) -> bool {
+        self.stored_level() == RecordLevel::LATEST
+    }
+
+    /// The records that this directory may have.
+    #[inline]
+    pub fn stored_level(&self) -> RecordLevel {
         match self.record_level.load(Ordering::Relaxed) {
             0 => RecordLevel::Basic,
             1 => RecordLevel::Documents,
@@ -319,7 +341,7 @@ impl NodeState {
         }
     }
 
-    /// Whether it takes those of `level`.
+    /// Whether the cluster takes the records of `level`.
     pub fn allows(&self, level: RecordLevel) -> bool {
         self.record_level() >= level
     }
@@ -329,24 +351,24 @@ impl NodeState {
         self.allows(RecordLevel::LATEST)
     }
 
-    /// Persists that the cluster takes the records of `level`.
+    /// Persists that this directory may have the records of `level`.
     ///
     /// # Errors
     /// The directory cannot be written.
     pub fn allow(&self, level: RecordLevel) -> io::Result<()> {
-        if !self.allows(level) {
+        if self.stored_level() < level {
             self.update(|state| state.record_level = level.max(state.record_level))?;
             self.record_level.fetch_max(level as u8, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    /// Persists that it takes none above `level`. Call it before the node serves.
+    /// Persists that it has none above `level`.
     ///
     /// # Errors
     /// The directory cannot be written.
     pub fn allow_at_most(&self, level: RecordLevel) -> io::Result<()> {
-        if self.record_level() > level {
+        if self.stored_level() > level {
             self.update(|state| state.record_level = level)?;
             self.record_level.store(level as u8, Ordering::Relaxed);
         }
@@ -441,6 +463,13 @@ impl NodeState {
     /// The data directory.
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Whether the directory was removed, moved or unmounted under this process, whose open files
+    /// still take writes.
+    pub fn is_dir_gone(&self) -> bool {
+        matches!(read_file(&self.dir.join(FILE)), Ok(None))
+            && !local_disk().exists(&self.dir.join("log"))
     }
 
     /// Persists the hash seed of the cluster that this new node joins. It takes effect at the next

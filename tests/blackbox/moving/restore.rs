@@ -309,7 +309,7 @@ fn keyspaces_return_with_their_further_prefixes_whatever_their_order() {
         "lock:x LEVEL linear POLICY noeviction",
         "lock-signal: WITH lock:x",
         "lock: WITH lock-signal:",
-        "queue: LAYOUT together",
+        "queue: LEVEL linear FSYNC everysec",
         "jobs: WITH queue:",
         "cache:kept: R 1 W 1",
         "cache: LAYOUT together",

@@ -133,6 +133,16 @@ fn status_names_a_node_that_cannot_join_while_it_runs() {
 }
 
 #[test]
+fn status_reports_a_removed_directory_whose_keys_a_backup_saves() {
+    let (cluster, dir) = (&Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    assert_eq!(cluster.client(1).run("SET key 1").unwrap(), Value::ok());
+    std::fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+    let (_, status) = cluster.tool(1, &["status"]);
+    assert!(status.contains("CRITICAL: The data directory of n1 was removed"), "{status}");
+    assert_prints(cluster, &format!("backup {}", dir.path().display()), true, &["backed up 1 key"]);
+}
+
+#[test]
 fn keyspace_is_created_again_only_with_its_own_settings() {
     let cluster = &three_nodes();
     for words in ["bank: LEVEL linear", "loan: WITH bank:", "cart: R 2 W 1"] {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::common::batch::{Batch, ReplyTo, TakeReplyTo};
-use crate::common::blocked_clients::BlockedAt;
+use crate::common::blocked_clients::{BlockedAt, BlockedClient};
 use crate::common::held_output::extend_deadlines;
 use crate::common::receipt::SESSION_REQUEST;
 use crate::common::reply_queue::ReplyBytes;
@@ -147,9 +147,21 @@ impl Router {
         })
     }
 
-    /// Routes again the requests that are blocked here, since this node's leadership has ended.
-    pub(crate) fn reroute_group_blocked(&self, batch: &mut Batch, group: &LinearGroup) {
-        for blocked in group.blocked.take(|_| true) {
+    /// Routes again the requests that are blocked here: all if this node's leadership `has_ended`,
+    /// and otherwise those whose keys move to another ring.
+    pub(crate) fn reroute_group_blocked(
+        &self,
+        batch: &mut Batch,
+        group: &LinearGroup,
+        has_ended: bool,
+    ) {
+        if !has_ended && self.cluster.key_placement().is_main_ring_only() {
+            return;
+        }
+        let must_leave = |blocked: &BlockedClient| {
+            has_ended || blocked.request.with(|request| self.cluster.has_moving_key(request))
+        };
+        for blocked in group.blocked.take(must_leave) {
             match blocked.reply_to {
                 ReplyTo::Peer { .. } => {
                     batch.complete(blocked.reply_to, FwdStatus::Unserved, ReplyBytes::new())
@@ -181,7 +193,7 @@ impl Router {
             return;
         }
         // The next leader ends it. Only a request that is running stays.
-        self.reroute_group_blocked(batch, group);
+        self.reroute_group_blocked(batch, group, true);
         if let Some((reply_to, _)) = group.blocked.end(id, ending) {
             batch.complete(reply_to, FwdStatus::NotRun, error_reply(LEADER_CHANGED));
         }
