@@ -182,6 +182,10 @@ pub async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let admin = AdminPort::open(settings, &tls, &disk)?;
     let secrets = accepted_secrets(settings)?;
     let keyring = keyring(settings, secrets.clone());
+    if settings.join.is_some() {
+        // A node that cannot listen must not start a change. While it waits, peers are refused.
+        drop(listen_for_peers(settings)?);
+    }
     let waiting = Arc::<PreJoinState>::default();
     let (joining, to_prove, waits) = (settings.clone(), keyring.to_prove(None), waiting.clone());
     tokio::select! {

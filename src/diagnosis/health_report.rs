@@ -14,7 +14,7 @@
 //!  │ page file bytes v │ release s │ client port is open u8 │ peer port is open u8
 //!  │ looks like a cluster u8 │ Redis's dump s │ systemd unit s
 //!  │ holders of the upgrade: v × u16 │ has taken its final step u8 │ outsiders: v × u16
-//!  │ directory is gone u8
+//!  │ directory is gone u8 │ has a busy script u8 │ is at maxclients u8 │ v × client setting s
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -110,6 +110,12 @@ pub struct HealthReport {
     pub outsiders: BTreeSet<NodeId>,
     /// Whether its data directory is no longer where it was opened.
     pub is_directory_gone: bool,
+    /// Whether a script has run past `busy-reply-threshold`.
+    pub has_busy_script: bool,
+    pub is_at_maxclients: bool,
+    /// The settings that clients expect to be equal on all members, each as `NAME VALUE`. The
+    /// value of a password is a digest.
+    pub client_settings: Vec<String>,
     /// The systemd unit that runs it.
     pub systemd_unit: Option<String>,
 }
@@ -212,7 +218,11 @@ impl HealthReport {
         put_nodes(&self.upgrade_holders, &mut out);
         out.put_u8(self.has_taken_final_step.into());
         put_nodes(&self.outsiders, &mut out);
-        out.put_u8(self.is_directory_gone.into());
+        for flag in [self.is_directory_gone, self.has_busy_script, self.is_at_maxclients] {
+            out.put_u8(flag.into());
+        }
+        out.put_varint(self.client_settings.len() as u64);
+        self.client_settings.iter().for_each(|setting| put_text(Some(setting), &mut out));
         out
     }
 
@@ -265,6 +275,9 @@ impl HealthReport {
             has_taken_final_step: !at.is_empty() && at.u8()? != 0,
             outsiders: if at.is_empty() { BTreeSet::new() } else { decode_nodes(at)? },
             is_directory_gone: !at.is_empty() && at.u8()? != 0,
+            has_busy_script: !at.is_empty() && at.u8()? != 0,
+            is_at_maxclients: !at.is_empty() && at.u8()? != 0,
+            client_settings: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
         })
     }
 }
@@ -386,6 +399,9 @@ mod tests {
             has_taken_final_step: true,
             outsiders: BTreeSet::from([NodeId(5)]),
             is_directory_gone: true,
+            has_busy_script: false,
+            is_at_maxclients: true,
+            client_settings: vec!["databases 16".to_owned()],
             systemd_unit: Some("kvorum".to_owned()),
             marked_databases: BTreeSet::from([0, 3]),
             awaited_for_repair: BTreeSet::from([NodeId(3)]),

@@ -16,6 +16,7 @@
 #![allow(missing_docs, reason = "the root package does not re-export this crate")]
 
 mod availability;
+mod client_access;
 mod directories;
 pub mod facts;
 pub mod health_report;
@@ -48,6 +49,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Problem> {
     let mut problems = availability::problems(facts);
     problems.extend(links::problems(facts));
     problems.extend(node_health::problems(facts));
+    problems.extend(client_access::problems(facts));
     problems.extend(unasked_deletes::problems(facts));
     problems.extend(directories::problems(facts));
     problems.extend(omissions::problems(facts));

@@ -103,6 +103,7 @@ impl<'a> HealthProbe<'a> {
             tombstones: repair.gc.tombstone_backlog().map(|backlog| backlog.to_string()),
             release: Some(env!("CARGO_PKG_VERSION").to_owned()),
             is_directory_gone: can_read && engine.node_state.is_dir_gone(),
+            has_busy_script: self.node.executor.local.scripting.has_busy_script(),
             outsiders: self.node.outsiders.recent(cluster.monotonic_now()),
             upgrade_holders: self.node.topology.upgrade.holders(),
             has_taken_final_step: engine.node_state.has_taken_final_step(),

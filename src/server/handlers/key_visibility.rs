@@ -46,6 +46,10 @@ pub(super) fn redact_report(user: &User, what: Report, report: &mut RespValue) {
 pub(super) fn redact_health(user: &User, report: &mut HealthReport) {
     let keys = report.unreadable_keys.iter_mut().chain(&mut report.incomplete_keys);
     keys.filter(|(_, name)| !user.can_read(name)).for_each(|(_, name)| *name = REDACTED.into());
+    // A prefix may be a whole name.
+    for command in report.restores.iter_mut().filter(|it| it.contains(" --prefix ")) {
+        *command = REDACTED.to_owned();
+    }
 }
 
 fn key_of(entry: &RespValue) -> Option<&[u8]> {
@@ -124,6 +128,7 @@ mod tests {
         let report = |other| HealthReport {
             unreadable_keys: keys(other),
             incomplete_keys: keys(other),
+            restores: vec![other.replace("log:1", "kvorum restore f --prefix log:1")],
             ..HealthReport::default()
         };
         let mut redacted = report("log:1");

@@ -98,8 +98,22 @@ fn own_report(server: &Server) -> HealthReport {
         // A node that is not ready may be loading the file, or have a disk that does not answer.
         redis_dump: report.unready.is_none().then(|| redis_dump(&settings)).flatten(),
         systemd_unit: std::env::var(SYSTEMD_UNIT).ok().filter(|unit| !unit.is_empty()),
+        is_at_maxclients: server.clients.len() >= settings.maxclients,
+        client_settings: client_settings(&settings),
         ..report
     }
+}
+
+fn client_settings(settings: &Settings) -> Vec<String> {
+    let password = settings.requirepass.as_ref().map_or("", |password| password.reveal());
+    let digest =
+        blake3::derive_key("kvorum 2027-01 members compare passwords", password.as_bytes());
+    vec![
+        format!("databases {}", settings.databases),
+        // Enough to tell two apart, and too little to confirm a guess.
+        format!("requirepass {:02x?}", &digest[..2]),
+        format!("sentinel-master-name {}", settings.sentinel_master_name),
+    ]
 }
 
 /// The path of the RDB file that Redis has written where this node runs, if there is one.

@@ -128,7 +128,7 @@ fn failover_that_is_impossible_is_refused() {
         PREVIOUS_RELEASE_ON.set(vec![3]);
         let mixed = &start(3, EVENTUAL, "");
         settle();
-        assert!(refusal(mixed).contains("this release on every member"), "{}", refusal(mixed));
+        assert!(refusal(mixed).contains("a finished upgrade"), "{}", refusal(mixed));
     });
 }
 

@@ -143,6 +143,45 @@ fn status_reports_a_removed_directory_whose_keys_a_backup_saves() {
 }
 
 #[test]
+fn status_names_each_node_that_turns_clients_away() {
+    let cluster = &mut three_nodes();
+    let await_problem = |cluster: &Cluster, text: &str| {
+        until("the status has the problem", WITHIN, || {
+            let (_, status) = cluster.tool(2, &["status"]);
+            status.contains(text).then_some(()).ok_or(status)
+        });
+    };
+    cluster.terminate(3);
+    cluster.add_args(&["--databases", "4"]);
+    cluster.restart(3);
+    await_problem(cluster, "differ in databases: one value on n1 n2, another on n3.");
+
+    let mut admin = cluster.client(3);
+    assert_eq!(admin.run("CONFIG SET requirepass other maxclients 1").unwrap(), Value::ok());
+    await_problem(cluster, "differ in requirepass: one value on n1 n2, another on n3.");
+    await_problem(cluster, "n3 has reached maxclients.");
+
+    let mut looping = cluster.client(1);
+    assert_eq!(looping.run("CONFIG SET busy-reply-threshold 100").unwrap(), Value::ok());
+    looping.send(&["EVAL", "while true do end", "1", "key"]).unwrap();
+    await_problem(cluster, "has run for longer than busy-reply-threshold");
+    assert_eq!(cluster.client(2).run("SCRIPT KILL").unwrap(), Value::ok());
+}
+
+#[test]
+fn node_whose_peer_port_is_taken_starts_no_change() {
+    let options = Options::new(3, 3, 1, 2).together().joiners(1).args("--vnodes 16");
+    let cluster = &mut Cluster::with(options);
+    let (node, host) = (cluster.join(), cluster.address(1).to_string());
+    cluster.omit_members();
+    cluster.add_args(&["--join", &host]);
+    let _taken = std::net::TcpListener::bind(cluster.peer_address(node)).unwrap();
+    let (exit, log) = cluster.launch_expecting_exit(node);
+    assert!(!exit.success() && log.contains("peer-port"), "{exit}: {log}");
+    assert_prints(cluster, "cluster status", true, &["change none"]);
+}
+
+#[test]
 fn keyspace_is_created_again_only_with_its_own_settings() {
     let cluster = &three_nodes();
     for words in ["bank: LEVEL linear", "loan: WITH bank:", "cart: R 2 W 1"] {

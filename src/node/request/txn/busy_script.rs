@@ -174,6 +174,13 @@ impl BusyScripts {
     }
 }
 
+impl Scripting {
+    /// Whether a script has run for so long that other requests get BUSY.
+    pub(crate) fn has_busy_script(&self) -> bool {
+        self.busy_scripts.find_script(|_| true).is_some_and(|status| status.is_past_threshold)
+    }
+}
+
 /// Whether a request is a transaction that may lock undeclared keys, or has none. A quorum round of
 /// the latter reads vnode 0.
 fn needs_turn(request: &Request<'_>, scripting: &Scripting) -> bool {
