@@ -55,7 +55,7 @@ SUBJECTS = {
     ),
     "patterns": Subject(patterns.run, "valkey replay_load"),
     "programs": Subject(programs.one_node, "valkey replay_load"),
-    "programs-three": Subject(programs.three_nodes, "valkey replay_load"),
+    "programs-three": Subject(programs.three_nodes, "valkey replay_load", is_documented=False),
     "levels": Subject(programs.levels, "valkey replay_load"),
     "sweep": Subject(sweep.run, "valkey replay_load"),
     "documents": Subject(documents.run, "replay_load"),
