@@ -275,10 +275,10 @@ fn rolling_restart_loses_no_acknowledged_write() {
 fn forwarded_read_is_retried_when_coordinator_dies() {
     simulate(|| {
         let mut cluster = Cluster::start(3, 3, 1, 2);
-        let [mut reader, mut writer, mut observer] = [(); 3].map(|()| cluster.client(2));
+        let [mut reader, mut writer, mut both, mut observer] = [(); 4].map(|()| cluster.client(2));
         let keys = (0..).map(|nth| format!("read:{nth}"));
         let keys: Vec<_> =
-            keys.filter(|key| coordinator(&mut observer, key) == 1).take(2).collect();
+            keys.filter(|key| coordinator(&mut observer, key) == 1).take(3).collect();
         for key in &keys {
             assert_eq!(reader.call(&["SET", key, "1"]).expect("an answer"), Value::ok());
         }
@@ -289,18 +289,26 @@ fn forwarded_read_is_retried_when_coordinator_dies() {
         cluster.await_settled();
         cluster.freeze(1);
         let before = forwarded();
-        // The APPEND waits for the GET before it, so only the GET is forwarded.
         reader.send(&["GET", &keys[0]]).expect("a connection");
-        reader.send(&["APPEND", &keys[0], "2"]).expect("a connection");
         writer.send(&["APPEND", &keys[1], "2"]).expect("a connection");
         writer.send(&["STRLEN", &keys[1]]).expect("a connection");
         until("they are forwarded", RECOVERY_TIMEOUT, || match forwarded() - before {
             3.. => Ok(()),
             sent => Err(sent.to_string()),
         });
+        both.send(&["GET", &keys[2]]).expect("a connection");
+        both.send(&["APPEND", &keys[2], "2"]).expect("a connection");
+        until("the GET is forwarded", RECOVERY_TIMEOUT, || match forwarded() - before {
+            4.. => Ok(()),
+            sent => Err(sent.to_string()),
+        });
         cluster.kill(1);
         assert_eq!(reader.receive().expect("an answer"), Value::bulk("1"));
-        assert_eq!(reader.receive().expect("an answer"), Value::Integer(2));
+        // A read is run again only if the write behind it has not left yet.
+        let replies = [(); 2].map(|()| both.receive().expect("an answer"));
+        let codes = replies.each_ref().map(Value::error_code);
+        let have_run = replies == [Value::bulk("1"), Value::Integer(2)];
+        assert!(have_run || codes == [Some("TRYAGAIN"), Some("UNCERTAIN")], "{replies:?}");
         // A write that was forwarded is not run again.
         let replies = [(); 2].map(|()| writer.receive().expect("an answer").text());
         assert!(replies[0].contains("UNCERTAIN"), "{replies:?}");

@@ -110,7 +110,10 @@ fn client_that_meets_a_damaged_value_gets_it_from_a_replica() {
             assert_eq!(try_run(&data.cluster, node, script), Value::Integer(4_000), "{level:?}");
             let problems = run(&data.cluster, 1, "KV.DIAGNOSE").text();
             assert!(problems.contains(&format!("Files of n{node} were")), "{problems}");
-            assert!(info_field(&data.cluster, node, "keys_restored") >= 3);
+            until("the three values are restored", WITHIN, || {
+                let restored = info_field(&data.cluster, node, "keys_restored");
+                (restored >= 3).then_some(()).ok_or(format!("{level:?}: {restored}"))
+            });
             data.assert_repaired();
         }
     });

@@ -136,7 +136,8 @@ fn status_names_a_node_that_cannot_join_while_it_runs() {
 fn status_reports_a_removed_directory_whose_keys_a_backup_saves() {
     let (cluster, dir) = (&Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
     assert_eq!(cluster.client(1).run("SET key 1").unwrap(), Value::ok());
-    std::fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+    // Unlike a removal, this cannot race with a file that the node creates.
+    std::fs::rename(cluster.data_dir(1), cluster.data_dir(1).with_extension("moved")).unwrap();
     let (_, status) = cluster.tool(1, &["status"]);
     assert!(status.contains("CRITICAL: The data directory of n1 was removed"), "{status}");
     assert_prints(cluster, &format!("backup {}", dir.path().display()), true, &["backed up 1 key"]);
