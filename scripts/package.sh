@@ -119,7 +119,7 @@ put_files() {
     "$machine-linux-gnu-strip" --strip-debug "$root/usr/bin/kvorum" 2>/dev/null \
       || echo "package.sh: without $machine-linux-gnu-strip, any line tables stay in the program"
   fi
-  for file in kvorum.service kvorum-backup.service kvorum-backup.timer; do
+  for file in kvorum.service kvorum-backup.service kvorum-backup.timer kvorum-backup-follow.service; do
     put 644 "scripts/package/$file" "usr/lib/systemd/system/$file"
   done
   put 600 scripts/package/backup.env etc/kvorum/backup.env

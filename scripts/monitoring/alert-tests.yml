@@ -306,6 +306,28 @@ tests:
         eval_time: 27h
         exp_samples: [{labels: '{job="bad"}', value: 1}]
 
+  - name: KvorumBackupBehind
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_last_backup_round_timestamp_seconds{job="bad"}', values: 60x30}
+      - {series: 'kvorum_last_backup_round_timestamp_seconds{job="good"}', values: 1+60x30}
+      - {series: 'kvorum_last_backup_round_timestamp_seconds{job="stopped"}', values: 60x5 0x25}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="KvorumBackupBehind",alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
+  - name: KvorumExportBehind
+    interval: 1m
+    input_series:
+      - {series: 'kvorum_last_export_round_timestamp_seconds{job="bad"}', values: 60x30}
+      - {series: 'kvorum_last_export_round_timestamp_seconds{job="good"}', values: 1+60x30}
+      - {series: 'kvorum_last_export_round_timestamp_seconds{job="stopped"}', values: 60x5 0x25}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="KvorumExportBehind",alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
   - name: KvorumNoBackup
     interval: 1m
     input_series:

@@ -274,6 +274,24 @@ groups:
           description: >-
             See why `kvorum backup` fails: `journalctl -u kvorum-backup`, or the log of the CronJob.
 
+      - alert: KvorumBackupBehind
+        expr: time() - (max by (job) (kvorum_last_backup_round_timestamp_seconds) > 0) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The continuous backup has stored nothing for {{ $value | humanizeDuration }}"
+          description: >-
+            Later moments cannot be restored. See why: `journalctl -u kvorum-backup-follow`.
+
+      - alert: KvorumExportBehind
+        expr: time() - (max by (job) (kvorum_last_export_round_timestamp_seconds) > 0) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The export's target has got nothing for {{ $value | humanizeDuration }}"
+          description: >-
+            See what `kvorum export --follow` prints, or start it again.
+
       - alert: KvorumNoBackup
         expr: max by (job) (kvorum_last_backup_timestamp_seconds) == 0
         for: 26h
@@ -281,7 +299,7 @@ groups:
         annotations:
           summary: "The cluster has never been backed up"
           description: >-
-            Enable kvorum-backup.timer or the CronJob. For a cache, remove this rule.
+            Enable kvorum-backup-follow, the timer or the CronJob. For a cache, remove this rule.
 
       - alert: KvorumClientsNearLimit
         expr: kvorum_connected_clients / kvorum_max_clients > 0.9

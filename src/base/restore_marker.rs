@@ -16,6 +16,9 @@ pub const RESTORE_MARKER: &str = "kvorum:restore:unfinished";
 /// The hash that `import --follow` keeps in each database until its cut-over. It is never evicted.
 pub const FOLLOW_MARKER: &str = "kvorum:import";
 
+/// The hash that `export` keeps in database 0 of a running server until its cut-over.
+pub const EXPORT_MARKER: &str = "kvorum:export";
+
 /// How the command of an import begins. Its source is left out, since a URL may have a password.
 pub const IMPORT_COMMAND: &str = "kvorum import SOURCE";
 /// The same for an import that follows its source.

@@ -4,31 +4,34 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::SystemTime;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use kvorum_transfer::about;
 use kvorum_transfer::backup::create::{back_up_with_retries, confirm};
+use kvorum_transfer::feed::FollowerKind;
+use kvorum_transfer::feed::follower::{FeedSink, Follower};
 use kvorum_transfer::report::TransferReport;
 
+use super::backup_directory::{backup_names, is_backup_name, is_followed, new_backup_name};
 use super::client::node_args;
 use super::confirmation::{prompt, yes_arg};
+use super::continuous_backup::ContinuousBackup;
 use super::output_file::{remove_leftovers, write_to};
 use super::progress::{ConsoleProgress, discover_cluster};
+use super::stop_signals::stop_on_signal;
+use super::time_arg::every_arg;
 
 const AFTER_HELP: &str = "The file has all databases with their expiry times and siblings, and the functions, users, keyspaces and layout. It holds every write that was acknowledged before the command began, and each transaction whole or not at all. `kvorum restore` reads it.
+
+With --follow, it then keeps appending the keys that change to a second file, so that `kvorum restore DIR --until TIME` brings back any moment.
 
 Examples:
 
   kvorum backup shop.backup
   kvorum backup /var/backups/kvorum --keep 7
+  kvorum backup /var/backups/kvorum --follow --keep 7
   kvorum backup - | age -r RECIPIENT | rclone rcat s3:bucket/shop.backup.age";
-
-/// A file in a directory has this name, with a time such as `20261229T040000Z` in between.
-const NAME_START: &str = "kvorum-";
-const NAME_END: &str = ".backup";
-const TIME_LEN: usize = 16;
 
 /// The command-line definition of `kvorum backup`.
 pub(super) fn backup_command() -> Command {
@@ -41,10 +44,18 @@ pub(super) fn backup_command() -> Command {
             "Replaced once the backup is complete; - for standard output; a directory, for a file \
              named by the time",
         ))
+        .arg(keep.value_parser(value_parser!(u32).range(1..)).help(
+            "Afterwards, delete all but the newest COUNT backups in the directory; with \
+                 --follow, all that the last COUNT days do not need",
+        ))
         .arg(
-            keep.value_parser(value_parser!(u32).range(1..))
-                .help("Afterwards, delete all but the newest COUNT backups in the directory"),
+            Arg::new("follow")
+                .long("follow")
+                .action(ArgAction::SetTrue)
+                .conflicts_with_all(["allow-stale", "allow-partial"])
+                .help("Keep storing the changes in the directory, until Ctrl-C or SIGTERM"),
         )
+        .arg(every_arg("10s"))
         .arg(Arg::new("allow-stale").long("allow-stale").action(ArgAction::SetTrue).help(
             "Only warn if the last writes may be on unreachable nodes, or a restore is unfinished",
         ))
@@ -65,9 +76,15 @@ pub(super) fn run_backup(flags: &ArgMatches) -> ExitCode {
     report.allows_stale = flags.get_flag("allow-stale");
     report.allows_partial = flags.get_flag("allow-partial");
     // Standard output may be the file.
-    match back_up_to_file(flags, &mut report) {
-        Ok(()) => {
-            report.notice(&report.summary("backed up"));
+    let outcome = match flags.get_flag("follow") {
+        true => {
+            follow(flags, &mut report).map(|()| report.with_remarks("stored the last round".into()))
+        }
+        false => back_up_to_file(flags, &mut report).map(|()| report.summary("backed up")),
+    };
+    match outcome {
+        Ok(summary) => {
+            report.notice(&summary);
             ExitCode::SUCCESS
         }
         Err(why) => {
@@ -77,6 +94,22 @@ pub(super) fn run_backup(flags: &ArgMatches) -> ExitCode {
     }
 }
 
+fn follow(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<()> {
+    let dir: &PathBuf = flags.get_one("file").expect("it is required");
+    if !dir.is_dir() {
+        return Err(io::Error::other(format!(
+            "--follow needs a directory, and {} is none",
+            dir.display()
+        )));
+    }
+    let keep_days = flags.get_one::<u32>("keep").map(|&days| days as usize);
+    let mut backup = ContinuousBackup::open(dir, keep_days)?;
+    let stop = stop_on_signal("storing a last round")?;
+    let mut cluster = discover_cluster(flags, "kvorum-backup")?;
+    let sink = (FollowerKind::Backup, &mut backup as &mut dyn FeedSink);
+    Follower::new(&mut cluster, sink, flags.get_one("every").copied(), &stop, report).run()
+}
+
 fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<()> {
     let given: &PathBuf = flags.get_one("file").expect("it is required");
     let keep = flags.get_one::<u32>("keep");
@@ -84,8 +117,7 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     if !is_dir && (keep.is_some() || given.as_os_str().as_encoded_bytes().ends_with(b"/")) {
         return Err(io::Error::other(format!("{} is not a directory", given.display())));
     }
-    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let name = format!("{NAME_START}{}{NAME_END}", time.replace(['-', ':'], ""));
+    let name = new_backup_name();
     let path = if is_dir { given.join(&name) } else { given.clone() };
     // After an accident, `backup` is easily typed for `restore`.
     let question = format!("Replace {} by a new backup?", path.display());
@@ -113,23 +145,13 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     removed.map_err(|why| about("the backup was made, but old ones cannot be removed", why))
 }
 
-/// Removes the backups before `newest` beyond `keep` in all.
+/// Removes the backups before `newest` beyond `keep` in all. Those of `--follow` do not count.
 fn remove_old(dir: &Path, newest: &str, keep: usize) -> io::Result<()> {
-    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into_string().ok()));
-    let mut names: Vec<String> = names.filter_map(Result::transpose).collect::<io::Result<_>>()?;
-    names.sort_unstable();
-    let older = names.iter().rev().filter(|name| name.as_str() < newest && is_backup_name(name));
+    let names = backup_names(dir)?;
+    let older = names.iter().rev().filter(|name| name.as_str() < newest && !is_followed(dir, name));
     older
         .skip(keep - 1)
         .try_for_each(|name| fs::remove_file(dir.join(name)).map_err(|why| about(name, why)))
-}
-
-/// Whether `name` is that of a backup in a directory.
-fn is_backup_name(name: &str) -> bool {
-    let time = name.strip_prefix(NAME_START).and_then(|rest| rest.strip_suffix(NAME_END));
-    let is_time =
-        |time: &str| time.bytes().all(|byte| byte.is_ascii_digit() || b"TZ".contains(&byte));
-    time.is_some_and(|time| time.len() == TIME_LEN && is_time(time))
 }
 
 #[cfg(test)]

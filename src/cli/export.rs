@@ -1,18 +1,26 @@
-//! `kvorum export`: writes the whole cluster as one RDB file.
+//! `kvorum export`: writes the whole cluster as one RDB file, or to a running server.
 
-use std::io::BufWriter;
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::io::{self, BufWriter, Write};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use kvorum_rdb::Dialect;
 use kvorum_transfer::export::export_cluster;
+use kvorum_transfer::live_export::{ExportOptions, export_to_server};
 use kvorum_transfer::report::TransferReport;
+use kvorum_transfer::source::LiveServer;
 
+use super::EXIT_USAGE;
 use super::client::node_args;
+use super::client_tls::connector_from_flags;
 use super::output_file::write_to;
 use super::progress::{ConsoleProgress, discover_cluster};
+use super::stop_signals::stop_on_signal;
+use super::time_arg::every_arg;
 
 const BUFFER_SIZE: usize = 256 << 10;
 
@@ -20,25 +28,97 @@ const AFTER_HELP: &str = "The file has all databases, deadlines and function lib
 
 The two formats differ only in the expiry of hash fields, which Redis reads from version 7.4 and Valkey from version 9. For Valkey 7 and 8, use --for redis.
 
-The password is taken from KVORUM_CLI_PASSWORD.";
+A running server is made equal to the cluster. With --follow, wait for \"in sync\", pause the writers (CLIENT PAUSE 60000 WRITE on every node), press Ctrl-C, and move the clients when told to. Until then, the server's hash kvorum:export says whether its keys are complete, and as of when.
+
+The cluster's password is taken from KVORUM_CLI_PASSWORD, and the server's from the URL or REDISCLI_AUTH.";
+
+/// The flags for a `rediss://` target: name, value and help.
+const TARGET_TLS_FLAGS: [(&str, &str, &str); 4] = [
+    ("target-cacert", "FILE", "The authorities to trust, instead of the system's"),
+    ("target-cert", "FILE", "The client certificate"),
+    ("target-key", "FILE", "Its private key"),
+    ("target-sni", "NAME", "The name that the target's certificate must have, if not its host"),
+];
+
+/// The flags that need a URL: name and help.
+const SERVER_FLAGS: [(&str, &str); 3] = [
+    ("follow", "Keep the server up to date until Ctrl-C or SIGTERM"),
+    ("replace", "Overwrite the server's own keys, and delete those that the cluster lacks"),
+    ("skip-unsupported", "Leave out the keys that the server cannot hold"),
+];
 
 /// The command-line definition of `kvorum export`.
 pub(super) fn export_command() -> Command {
     let file = Arg::new("file").value_name("FILE").value_parser(value_parser!(PathBuf));
     let server = Arg::new("for").long("for").value_name("SERVER").value_parser(["redis", "valkey"]);
     Command::new("export")
-        .about("Write all data of the cluster to one RDB file")
+        .about("Write all data of the cluster to one RDB file, or to a running Redis or Valkey")
         .after_help(AFTER_HELP)
-        .arg(
-            file.required(true).help("Replaced once the export is complete; - for standard output"),
-        )
+        .arg(file.required(true).help(
+            "Replaced once the export is complete; - for standard output; or \
+             redis://[[USER]:PASSWORD@]HOST[:PORT], with TLS rediss://",
+        ))
         .arg(server.default_value("redis").help("The server that will load the file"))
+        .args(
+            SERVER_FLAGS.map(|(name, help)| {
+                Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+            }),
+        )
+        .arg(every_arg("1s"))
         .args(node_args("The host of any node"))
+        .args(TARGET_TLS_FLAGS.map(|(name, value, help)| {
+            Arg::new(name).long(name).value_name(value).help(help).help_heading("TLS of the target")
+        }))
 }
 
 /// Runs `kvorum export`.
 pub(super) fn run_export(flags: &ArgMatches) -> ExitCode {
     let path: &PathBuf = flags.get_one("file").expect("it is required");
+    let url = path.to_string_lossy();
+    let has_tls_flags = TARGET_TLS_FLAGS.iter().any(|(name, ..)| flags.contains_id(name));
+    let server = if url.contains("://") {
+        let password = std::env::var_os("REDISCLI_AUTH").map(OsString::into_vec);
+        let tls = has_tls_flags.then(|| connector_from_flags(flags, "target-"));
+        LiveServer::parse(&url, password.filter(|it| !it.is_empty()), tls)
+    } else if has_tls_flags || SERVER_FLAGS.iter().any(|(name, _)| flags.get_flag(name)) {
+        Err("these flags need a redis:// URL in place of the file")
+    } else {
+        return export_file(path, flags);
+    };
+    match server.map(|server| export_server(&server.into_target(), flags)) {
+        Ok(Ok(())) => ExitCode::SUCCESS,
+        Ok(Err(why)) => {
+            ConsoleProgress::new().clear();
+            eprintln!("kvorum: {why}");
+            ExitCode::FAILURE
+        }
+        Err(why) => {
+            eprintln!("kvorum: {why}");
+            ExitCode::from(EXIT_USAGE)
+        }
+    }
+}
+
+fn export_server(server: &LiveServer, flags: &ArgMatches) -> io::Result<()> {
+    let display = Box::new(ConsoleProgress::new());
+    let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
+    let interval = flags.get_one("every").copied().filter(|_| flags.get_flag("follow"));
+    let options = ExportOptions { replaces: flags.get_flag("replace"), interval };
+    let stop = stop_on_signal("cutting over")?;
+    let mut cluster = discover_cluster(flags, "kvorum-export")?;
+    export_to_server(&mut cluster, server, options, &stop, &mut report)?;
+    let summary = match interval {
+        Some(_) => {
+            report.with_remarks("the target has the last round; move the clients now".into())
+        }
+        None => report.summary("exported"),
+    };
+    ConsoleProgress::new().clear();
+    let _ = writeln!(io::stdout(), "{summary}");
+    Ok(())
+}
+
+fn export_file(path: &Path, flags: &ArgMatches) -> ExitCode {
     let is_for_valkey = flags.get_one::<String>("for").is_some_and(|server| server == "valkey");
     let dialect = if is_for_valkey { Dialect::Valkey } else { Dialect::Redis };
     let mut report = TransferReport::new(Box::new(ConsoleProgress::new()), false);

@@ -11,10 +11,11 @@ use std::thread;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use kvorum_transfer::file::{Destination, import_path};
-use kvorum_transfer::follow::{CutOver, follow};
+use kvorum_transfer::follow::follow;
 use kvorum_transfer::live::copy_once;
 use kvorum_transfer::report::TransferReport;
-use kvorum_transfer::source::LiveSource;
+use kvorum_transfer::source::LiveServer;
+use kvorum_transfer::stop_request::StopRequest;
 use kvorum_transfer::target::{DIVERGED, TargetCluster};
 use kvorum_transfer::verify::verify;
 
@@ -83,7 +84,7 @@ pub(super) fn run_import(flags: &ArgMatches) -> ExitCode {
     let has_tls_flags = SOURCE_TLS_FLAGS.iter().any(|(name, ..)| flags.contains_id(name));
     let tls = has_tls_flags.then(|| connector_from_flags(flags, "source-"));
     let live = match text.contains("://") {
-        true => LiveSource::parse(&text, password.filter(|it| !it.is_empty()), tls).map(Some),
+        true => LiveServer::parse(&text, password.filter(|it| !it.is_empty()), tls).map(Some),
         false if flags.get_flag("follow") || flags.get_flag("verify") => {
             Err("--follow and --verify need a redis:// URL")
         }
@@ -138,7 +139,7 @@ fn print_result(text: &str) {
 }
 
 fn import_once(
-    live: Option<&LiveSource>,
+    live: Option<&LiveServer>,
     path: &Path,
     flags: &ArgMatches,
     report: &mut TransferReport,
@@ -170,7 +171,7 @@ fn import_once(
 }
 
 fn follow_and_verify(
-    source: &LiveSource,
+    source: &LiveServer,
     flags: &ArgMatches,
     report: &mut TransferReport,
 ) -> io::Result<()> {
@@ -190,9 +191,9 @@ fn follow_and_verify(
 }
 
 /// Makes Ctrl-C and SIGTERM ask for the cut-over. If that cannot be, they end the process.
-fn cut_over_on_signal() -> io::Result<Arc<CutOver>> {
+fn cut_over_on_signal() -> io::Result<Arc<StopRequest>> {
     let mut next_signal = listen_for_signals()?;
-    let cut_over = Arc::<CutOver>::default();
+    let cut_over = Arc::<StopRequest>::default();
     let shared = cut_over.clone();
     thread::spawn(move || {
         let exit: fn() = || {

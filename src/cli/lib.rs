@@ -11,11 +11,13 @@ use kvorum_config::redaction::redact_arguments;
 use kvorum_config::settings::Settings;
 
 mod backup;
+mod backup_directory;
 mod client;
 mod client_tls;
 mod cluster;
 mod confirmation;
 mod connection_choice;
+mod continuous_backup;
 mod dev;
 mod export;
 mod generate;
@@ -44,6 +46,7 @@ mod setup;
 mod status;
 mod stop_signals;
 mod systemd;
+mod time_arg;
 
 /// The exit code for an invalid command line or invalid settings.
 const EXIT_USAGE: u8 = 2;

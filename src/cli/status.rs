@@ -179,8 +179,8 @@ fn summary(client: &mut Client, members: &[MemberFields]) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ") + "\n"
 }
 
-/// Lines on the largest page file, on the oldest scrub, and on each member that keeps keys which
-/// repair has dropped.
+/// Lines on the followers, the largest page file, the oldest scrub, and each member that keeps keys
+/// which repair has dropped.
 fn disk_notes(client: &mut Client, members: &[MemberFields]) -> String {
     // A report would wait for a member that is not up.
     let reports = all_up(members).then(|| client.call(&["KV.REPORT", "STATS"]).ok()).flatten();
@@ -207,7 +207,15 @@ fn disk_notes(client: &mut Client, members: &[MemberFields]) -> String {
         let place = "in `set-aside` in its data directory";
         format!("{node} keeps {} of deleted or expired keys {place}\n", format_bytes(size))
     });
-    pages.into_iter().chain(scrub).chain(set_aside).collect()
+    let followers = [
+        ("continuous backup", "last_backup_round_timestamp_seconds"),
+        ("export", "last_export_round_timestamp_seconds"),
+    ];
+    let followers = followers.into_iter().filter_map(|(tool, metric)| {
+        let seconds = (clock::now().0 / 1_000).saturating_sub(positive(metric).max()?.0);
+        Some(format!("{tool}: last round {seconds} s ago\n"))
+    });
+    followers.chain(pages).chain(scrub).chain(set_aside).collect()
 }
 
 /// What KV.STATUS itself says of the asked node's problems, a line for each. It is all that a node

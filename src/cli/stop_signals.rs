@@ -8,6 +8,7 @@ use std::{fs, process, thread};
 
 use tokio::signal::unix::{SignalKind, signal};
 
+use kvorum_transfer::stop_request::StopRequest;
 use kvorum_transfer::target::TargetCluster;
 
 /// The files to remove on a signal; `None` before the handlers are installed.
@@ -39,13 +40,28 @@ pub(super) fn listen_for_signals() -> io::Result<impl FnMut() -> SignalKind> {
 
 /// Makes both signals end the process, with the exit code that a shell would report.
 pub(super) fn exit_on_signal() -> io::Result<()> {
+    handle_signals(Arc::default(), "")
+}
+
+/// The same, but the first one asks the tool to stop in good order, if it can, and prints `notice`.
+/// No handler may be installed yet.
+pub(super) fn stop_on_signal(notice: &'static str) -> io::Result<Arc<StopRequest>> {
+    let stop = Arc::<StopRequest>::default();
+    handle_signals(stop.clone(), notice).map(|()| stop)
+}
+
+fn handle_signals(stop: Arc<StopRequest>, notice: &'static str) -> io::Result<()> {
     let mut files = removable();
     if files.is_some() {
         return Ok(());
     }
     let mut next_signal = listen_for_signals()?;
     thread::Builder::new().name("signals".into()).spawn(move || {
-        let kind = next_signal();
+        let mut kind = next_signal();
+        if stop.request() {
+            let _ = writeln!(io::stderr(), "\n{notice}; a second Ctrl-C interrupts that");
+            kind = next_signal();
+        }
         after_last_part(move || exit(kind));
         exit(next_signal());
     })?;

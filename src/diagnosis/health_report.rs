@@ -15,10 +15,11 @@
 //!  │ looks like a cluster u8 │ Redis's dump s │ systemd unit s
 //!  │ holders of the upgrade: v × u16 │ has taken its final step u8 │ outsiders: v × u16
 //!  │ directory is gone u8 │ has a busy script u8 │ is at maxclients u8 │ v × client setting s
+//!  │ seconds since the last round of a backup + 1 v │ the same of an export v
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields. 0.3.0 sends none of the last eight lines.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last nine lines.
 
 use std::collections::BTreeSet;
 
@@ -116,6 +117,8 @@ pub struct HealthReport {
     /// The settings that clients expect to be equal on all members, each as `NAME VALUE`. The
     /// value of a password is a digest.
     pub client_settings: Vec<String>,
+    /// The age in seconds of the last round of `backup --follow`, and of `export --follow`.
+    pub round_ages_s: [Option<u64>; 2],
     /// The systemd unit that runs it.
     pub systemd_unit: Option<String>,
 }
@@ -182,8 +185,7 @@ impl HealthReport {
             out.put_u8(group.state as u8);
             put_nodes(&group.voters, &mut out);
         }
-        out.put_varint(self.restores.len() as u64);
-        self.restores.iter().for_each(|command| put_text(Some(command), &mut out));
+        put_texts(&self.restores, &mut out);
         put_keys(&self.incomplete_keys, &mut out);
         out.put_u8(self.is_following.into());
         put_nodes(&self.awaited_for_repair, &mut out);
@@ -192,14 +194,11 @@ impl HealthReport {
         out.put_varint(self.marked_databases.len() as u64);
         self.marked_databases.iter().for_each(|&database| out.put_varint(database));
         out.put_varint(self.unproven_expiries);
-        out.put_varint(self.damaged_files.len() as u64);
-        self.damaged_files.iter().for_each(|file| put_text(Some(file), &mut out));
+        put_texts(&self.damaged_files, &mut out);
         out.put_varint(self.silent_losses);
-        out.put_varint(self.set_aside_files.len() as u64);
-        self.set_aside_files.iter().for_each(|path| put_text(Some(path), &mut out));
+        put_texts(&self.set_aside_files, &mut out);
         out.put_varint(self.set_aside_failures);
-        out.put_varint(self.superseded_logs.len() as u64);
-        self.superseded_logs.iter().for_each(|path| put_text(Some(path), &mut out));
+        put_texts(&self.superseded_logs, &mut out);
         put_nodes(&self.unlinked, &mut out);
         out.put_varint(self.restored_keys);
         out.put_varint(self.unreadable_key_count);
@@ -221,8 +220,8 @@ impl HealthReport {
         for flag in [self.is_directory_gone, self.has_busy_script, self.is_at_maxclients] {
             out.put_u8(flag.into());
         }
-        out.put_varint(self.client_settings.len() as u64);
-        self.client_settings.iter().for_each(|setting| put_text(Some(setting), &mut out));
+        put_texts(&self.client_settings, &mut out);
+        self.round_ages_s.iter().for_each(|age| out.put_varint(age.map_or(0, |age| age + 1)));
         out
     }
 
@@ -278,12 +277,21 @@ impl HealthReport {
             has_busy_script: !at.is_empty() && at.u8()? != 0,
             is_at_maxclients: !at.is_empty() && at.u8()? != 0,
             client_settings: if at.is_empty() { Vec::new() } else { decode_texts(at)? },
+            round_ages_s: match at.is_empty() {
+                true => [None; 2],
+                false => [at.varint()?.checked_sub(1), at.varint()?.checked_sub(1)],
+            },
         })
     }
 }
 
 fn put_text(text: Option<&str>, out: &mut Vec<u8>) {
     out.put_bytes(text.unwrap_or_default().as_bytes());
+}
+
+fn put_texts(texts: &[String], out: &mut Vec<u8>) {
+    out.put_varint(texts.len() as u64);
+    texts.iter().for_each(|text| put_text(Some(text), out));
 }
 
 fn put_nodes(nodes: &BTreeSet<NodeId>, out: &mut Vec<u8>) {
@@ -387,6 +395,7 @@ mod tests {
             unreadable_keys: vec![(1, b"user:7".to_vec())],
             has_damage_in_use: true,
             scrub_age_hours: Some(0),
+            round_ages_s: [Some(0), None],
             is_low_on_space: true,
             log_bytes: 9,
             page_file_bytes: 8,

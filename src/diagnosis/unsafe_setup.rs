@@ -10,6 +10,9 @@ use super::health_report::HealthReport;
 use super::problem::{Problem, ProblemKind, Severity};
 use super::wording::{names, shell_word, subject};
 
+/// Twice the longest interval between rounds.
+const ROUND_AGE_MAX_S: u64 = 600;
+
 /// All problems of this module.
 pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
     let problems = [
@@ -18,6 +21,8 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
         mixed_releases(facts),
         held_upgrade(facts),
         lone_cluster_node(facts),
+        late_follower(facts, 0, "backup", "Later moments cannot be restored."),
+        late_follower(facts, 1, "export", "Its target lacks the writes since then."),
     ];
     problems.into_iter().flatten().chain(open_ports(facts)).chain(redis_dumps(facts)).collect()
 }
@@ -78,6 +83,19 @@ fn open_ports(facts: &ClusterFacts) -> impl Iterator<Item = Problem> {
         "Give all nodes the same `secret`, and no empty `secret-also`.",
     );
     clients.into_iter().chain(peers)
+}
+
+/// The tool whose rounds are at `index` of a report's ages has neither stored one lately, nor ended.
+fn late_follower(facts: &ClusterFacts, index: usize, tool: &str, effect: &str) -> Option<Problem> {
+    let age_s = facts.reports().filter_map(|(_, report)| report.round_ages_s[index]).min()?;
+    (age_s > ROUND_AGE_MAX_S).then(|| {
+        let summary =
+            format!("`kvorum {tool} --follow` has stored no round for {} minutes.", age_s / 60);
+        let problem = Problem::new(ProblemKind::FollowerBehind, Severity::Warning, summary);
+        problem.effect(effect).advice(
+            "See what it prints, or start it again. Ctrl-C or SIGTERM ends it in good order.",
+        )
+    })
 }
 
 fn redis_dumps(facts: &ClusterFacts) -> impl Iterator<Item = Problem> {

@@ -243,7 +243,7 @@ impl RestoreBench {
             let scope = &RestoreScope { prefixes, overwrites, keeps_layout: true };
             // Without its last block, the file fails when most keys are written.
             let input = &backup[..backup.len() - if is_cut { 20 } else { 0 }];
-            Restore { target, scope, command: "again", has_written: false }
+            Restore { target, scope, moment: None, command: "again", has_written: false }
                 .run((input, None), &mut new_report())
         };
         set_client_round_trip(ROUND_TRIP);

@@ -61,6 +61,11 @@ pub trait Requester {
     /// The reply to the oldest unanswered request, even if it is an error.
     fn receive(&mut self) -> io::Result<RespValue>;
 
+    /// Sends the queued requests without waiting for a reply.
+    fn flush_requests(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Sends a request and returns its reply, even if it is an error.
     fn ask(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
         self.send(args);
@@ -215,6 +220,10 @@ impl Requester for RespConnection {
 
     fn receive(&mut self) -> io::Result<RespValue> {
         self.receive_reply()
+    }
+
+    fn flush_requests(&mut self) -> io::Result<()> {
+        self.flush()
     }
 }
 

@@ -26,7 +26,7 @@ use super::dirty_keys::{DatabaseKey, DirtyKeys};
 use super::key_scan::{DumpedKey, PAGE_KEYS_MAX, dump_keys};
 use super::loader::KeyLoader;
 use super::report::TransferReport;
-use super::source::{LiveSource, SlotRanges};
+use super::source::{LiveServer, SlotRanges};
 use super::source_check::primary_stream_end;
 use super::source_info::{SourceInfo, StreamEnd};
 use super::spool::ShardCheckpoint;
@@ -69,7 +69,7 @@ struct SourceLink {
 
 /// The job that cleans the dirty keys of one primary's stream.
 pub(super) struct DirtyKeyCopier<'a> {
-    source: &'a LiveSource,
+    source: &'a LiveServer,
     target: &'a TargetCluster,
     /// Whether writes of an earlier run may still be on their way.
     may_follow_run: bool,
@@ -86,7 +86,7 @@ pub(super) struct DirtyKeyCopier<'a> {
 
 impl<'a> DirtyKeyCopier<'a> {
     pub(super) fn new(
-        source: &'a LiveSource,
+        source: &'a LiveServer,
         target: &'a TargetCluster,
         may_follow_run: bool,
     ) -> DirtyKeyCopier<'a> {

@@ -111,7 +111,7 @@ impl DirtyKeys {
 
     pub(super) fn to_list(&self) -> KeyList {
         let mut list = KeyList::default();
-        self.touched_at.keys().for_each(|(database, name)| list.add(*database, name));
+        self.touched_at.keys().for_each(|(database, name)| _ = list.add(*database, name));
         list
     }
 }

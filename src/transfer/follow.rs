@@ -19,7 +19,7 @@ use std::iter::zip;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -40,12 +40,13 @@ use super::receiver::{PSYNC_FORBIDDEN, ReceiverEvent, ReceiverStatus, StreamRece
 use super::replay::{Replayer, SCOPES_CHANGED, StreamPosition, is_barrier};
 use super::report::{TransferReport, counted};
 use super::scope_map::{MAIN_MARKER, ScopeMap};
-use super::source::{LiveSource, Shard};
+use super::source::{LiveServer, Shard};
 use super::source_check::{
     SLOTS_MOVED, SlotOwners, final_stream_end, primary_stream_end, read_completely, slots_moved,
 };
 use super::source_info::{SourceInfo, read_json_module};
 use super::spool::{FollowCheckpoint, FollowPhase, SegmentReader, ShardCheckpoint, SpoolDir};
+use super::stop_request::StopRequest;
 use super::target::{DIVERGED, OUTAGE_MAX, RetryTimer, TargetCluster, diverged};
 use super::verify::Comparison;
 
@@ -61,29 +62,11 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 const IN_SYNC: &str = "in sync; to cut over, pause the source's writers and press Ctrl-C";
 
-/// How an operator asks for the cut-over.
-#[derive(Default, Debug)]
-pub struct CutOver {
-    is_possible: AtomicBool,
-    is_requested: AtomicBool,
-}
-
-impl CutOver {
-    /// Asks for it. Returns `false` if the first copy is not complete, or if it was asked before.
-    pub fn request(&self) -> bool {
-        self.is_possible.load(Ordering::SeqCst) && !self.is_requested.swap(true, Ordering::SeqCst)
-    }
-
-    fn is_requested(&self) -> bool {
-        self.is_requested.load(Ordering::SeqCst)
-    }
-}
-
 struct Follower<'a> {
-    source: &'a LiveSource,
+    source: &'a LiveServer,
     target: &'a TargetCluster,
     spool: &'a SpoolDir,
-    cut_over: &'a CutOver,
+    cut_over: &'a StopRequest,
     report: &'a mut TransferReport,
     checkpoint: FollowCheckpoint,
     /// Whether an earlier process began this copy.
@@ -102,10 +85,10 @@ struct ShardReplay<'a> {
 /// Copies `source` and follows it until the cut-over. A move that the directory `spool` records is
 /// resumed.
 pub fn follow(
-    source: &LiveSource,
+    source: &LiveServer,
     target: &mut TargetCluster,
     spool: &Path,
-    cut_over: &CutOver,
+    cut_over: &StopRequest,
     report: &mut TransferReport,
 ) -> io::Result<()> {
     target.outage_max = Duration::MAX;
@@ -140,7 +123,7 @@ pub fn follow(
     spool.remove()
 }
 
-fn begin_move(source: &LiveSource, target: &TargetCluster) -> io::Result<FollowCheckpoint> {
+fn begin_move(source: &LiveServer, target: &TargetCluster) -> io::Result<FollowCheckpoint> {
     let shards = empty_shards(SlotOwners::read(source)?.shards);
     if !target.is_empty()? {
         return Err(io::Error::other(
@@ -167,7 +150,7 @@ fn begin_move(source: &LiveSource, target: &TargetCluster) -> io::Result<FollowC
 }
 
 /// The module of the first primary that answers.
-fn ask_json_module(source: &LiveSource, shards: &[ShardCheckpoint]) -> Option<JsonModule> {
+fn ask_json_module(source: &LiveServer, shards: &[ShardCheckpoint]) -> Option<JsonModule> {
     let mut primaries = shards.iter().filter_map(|it| source.connect_to_primary(&it.slots).ok());
     primaries.find_map(|mut primary| read_json_module(&mut primary).ok())
 }
@@ -489,7 +472,7 @@ impl<'a> Follower<'a> {
             let copier = DirtyKeyCopier::new(self.source, self.target, self.is_resumed);
             shards.push(ShardReplay { commands, replayer, copier });
         }
-        self.cut_over.is_possible.store(true, Ordering::SeqCst);
+        self.cut_over.set_possible(true);
         let (mut save_at, mut check_at) =
             (Instant::now() + CHECKPOINT_INTERVAL, Instant::now() + CHECK_INTERVAL);
         let (mut final_offsets, mut was_in_sync) = (None::<Vec<u64>>, false);
@@ -689,7 +672,7 @@ impl<'a> Follower<'a> {
             }
             let (keys, seconds) = (counted(copied, "key"), started_at.elapsed().as_secs_f32());
             self.report.show_status(|_| format!("pass {pass} copied {keys} in {seconds:.1} s"));
-            if !self.cut_over.is_possible.swap(true, Ordering::SeqCst) {
+            if !self.cut_over.set_possible(true) {
                 self.report.notice(IN_SYNC);
             }
             let resume_at = Instant::now() + PASS_INTERVAL;
@@ -703,7 +686,7 @@ impl<'a> Follower<'a> {
 
 /// Makes one pass over a source without PSYNC. Returns the number of keys that differed.
 fn copy_differences(
-    source: &LiveSource,
+    source: &LiveServer,
     shards: &[Shard],
     target: &TargetCluster,
     report: &mut TransferReport,

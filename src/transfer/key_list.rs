@@ -20,10 +20,12 @@ pub(super) struct KeyList {
 }
 
 impl KeyList {
-    pub(super) fn add(&mut self, database: u64, name: &[u8]) {
-        if self.digests.insert(xxh3_64_with_seed(name, database)) && self.names.len() < NAMED_MAX {
-            self.names.push(describe_key(database, name));
-        }
+    /// Returns whether the key is new, and is listed by name.
+    pub(super) fn add(&mut self, database: u64, name: &[u8]) -> bool {
+        let is_new = self.digests.insert(xxh3_64_with_seed(name, database));
+        let is_named = is_new && self.names.len() < NAMED_MAX;
+        self.names.extend(is_named.then(|| describe_key(database, name)));
+        is_named
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -48,7 +50,7 @@ mod tests {
     #[test]
     fn repeated_key_counts_once_and_a_long_list_is_cut() {
         let mut list = KeyList::default();
-        (0..300).for_each(|nth| list.add(nth % 150, b"k"));
+        (0..300).for_each(|nth| _ = list.add(nth % 150, b"k"));
         let text = list.to_string();
         assert!(text.starts_with("\n  key \"k\"\n  key \"k\" of database 1\n"), "{text}");
         assert!(text.ends_with("database 99\n  and 50 more"), "{text}");

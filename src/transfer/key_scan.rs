@@ -169,7 +169,12 @@ pub(super) fn dump_keys(
 
 /// The source texts of the function libraries, sorted. A server without functions has none.
 pub(super) fn libraries(server: &mut dyn Requester) -> io::Result<Vec<Vec<u8>>> {
-    let dump = match ask_patiently(server, &[&[b"FUNCTION", b"DUMP"]])?.remove(0) {
+    libraries_of(ask_patiently(server, &[&[b"FUNCTION", b"DUMP"]])?.remove(0))
+}
+
+/// The same, from a reply to FUNCTION DUMP.
+pub(super) fn libraries_of(reply: RespValue) -> io::Result<Vec<Vec<u8>>> {
+    let dump = match reply {
         RespValue::Error(text) if text.starts_with(b"ERR unknown command") => return Ok(Vec::new()),
         RespValue::Error(text) if text.starts_with(b"NOPERM") => {
             let text = format!("FUNCTION DUMP: {}", printable(&text));

@@ -4,6 +4,7 @@
 //!  RDB file, PSYNC snapshot, SCAN and DUMP ──▶ loader ──────▶ whole keys ─────┐
 //!  append-only file, replication stream ─────▶ replay ──────▶ transactions ───┴─▶ Kvorum
 //!  Kvorum ──▶ SCAN and DUMP ──▶ export ──▶ RDB file
+//!  Kvorum ──▶ feed ──▶ live_export ──▶ a running Redis
 //! ```
 
 #![allow(missing_docs, reason = "the root package does not re-export this crate")]
@@ -18,12 +19,14 @@ mod dirty_key_copier;
 mod dirty_keys;
 mod document_write;
 pub mod export;
+pub mod feed;
 pub mod file;
 pub mod follow;
 mod key_list;
 mod key_scan;
 mod key_write;
 pub mod live;
+pub mod live_export;
 mod loader;
 mod progress_marker;
 mod psync;
@@ -36,6 +39,7 @@ mod source_check;
 mod source_info;
 mod split_value;
 mod spool;
+pub mod stop_request;
 mod stream_options;
 pub mod target;
 pub mod verify;

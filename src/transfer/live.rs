@@ -11,7 +11,7 @@ use super::key_scan::{database_sizes, dump_keys, for_each_page, source_libraries
 use super::loader::KeyLoader;
 use super::psync::{SnapshotEnd, SyncAnswer, await_snapshot, request_sync};
 use super::report::TransferReport;
-use super::source::{LiveSource, Shard};
+use super::source::{LiveServer, Shard};
 use super::source_check::{read_completely, stream_end};
 
 const BUFFER_SIZE: usize = 256 << 10;
@@ -21,7 +21,7 @@ const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Copies every primary of `source`.
 pub fn copy_once(
-    source: &LiveSource,
+    source: &LiveServer,
     destination: Destination<'_>,
     report: &mut TransferReport,
 ) -> io::Result<()> {
@@ -35,7 +35,7 @@ pub fn copy_once(
     })
 }
 
-fn copy_shard(source: &LiveSource, shard: &Shard, loader: &mut KeyLoader<'_>) -> io::Result<()> {
+fn copy_shard(source: &LiveServer, shard: &Shard, loader: &mut KeyLoader<'_>) -> io::Result<()> {
     // A server without PSYNC need not have a stream.
     let end = stream_end(source.connect(&shard.address)?).ok();
     let mut connection = source.connect(&shard.address)?;

@@ -17,7 +17,7 @@ use kvorum_net::blocking::Timeout;
 use super::about;
 use super::connection::SILENCE_MAX;
 use super::psync::{SyncAnswer, acknowledge, await_snapshot, copy_snapshot, request_sync};
-use super::source::{LiveSource, SlotRanges};
+use super::source::{LiveServer, SlotRanges};
 use super::spool::{SegmentWriter, SpoolDir};
 use super::target::diverged;
 use kvorum_net::resp_connection::{RespConnection, closed};
@@ -73,7 +73,7 @@ impl ReceiverStatus {
 }
 
 pub(super) struct StreamReceiver<'a> {
-    pub(super) source: &'a LiveSource,
+    pub(super) source: &'a LiveServer,
     pub(super) spool: &'a SpoolDir,
     pub(super) shard: usize,
     pub(super) slots: SlotRanges,

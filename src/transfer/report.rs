@@ -139,8 +139,13 @@ impl TransferReport {
     }
 
     pub(super) fn advance(&mut self, done: usize) {
-        self.done.fetch_add(done as u64, Ordering::Relaxed);
+        self.advance_unseen(done);
         self.show_progress();
+    }
+
+    /// The same without a look at the clock.
+    pub(super) fn advance_unseen(&mut self, done: usize) {
+        self.done.fetch_add(done as u64, Ordering::Relaxed);
     }
 
     #[inline]
@@ -303,7 +308,7 @@ impl TransferReport {
     }
 
     /// `text`, followed by a line for each remark.
-    pub(super) fn with_remarks(&self, mut text: String) -> String {
+    pub fn with_remarks(&self, mut text: String) -> String {
         text.extend(self.remarks.iter().flat_map(|line| ["\n", line]));
         text
     }

@@ -1,4 +1,4 @@
-//! A running Redis, Valkey or Redis Cluster that data is taken from.
+//! A running Redis, Valkey or Redis Cluster that data is taken from, or exported to.
 
 use std::io::{self, ErrorKind};
 
@@ -100,25 +100,27 @@ fn parse_node(line: &str, asked: &ServerAddress) -> Option<ClusterNode> {
 }
 
 /// The server that a `redis://` URL names. It is not `Debug`, because it holds a password.
-pub struct LiveSource {
+pub struct LiveServer {
+    /// What messages call it. Its flags for TLS begin with that word.
+    role: &'static str,
     address: ServerAddress,
     credentials: Credentials,
     /// The other nodes of its cluster, which are asked if it is down.
     other_nodes: Mutex<Vec<ServerAddress>>,
 }
 
-impl LiveSource {
+impl LiveServer {
     /// Parses `redis[s]://[[USER]:PASSWORD@]HOST[:PORT]`. `password` applies if the URL has none,
     /// and `tls` to `rediss`. Errors do not quote the URL.
     pub fn parse(
         url: &str,
         password: Option<Vec<u8>>,
         tls: Option<TlsConnector>,
-    ) -> Result<LiveSource, &'static str> {
+    ) -> Result<LiveServer, &'static str> {
         const INVALID: &str = "the URL is not of the form redis[s]://[[USER]:PASSWORD@]HOST[:PORT]";
         let (rest, tls) = match url.split_once("://").ok_or(INVALID)? {
             ("redis" | "valkey", _) if tls.is_some() => {
-                return Err("the source's TLS flags need a rediss:// URL");
+                return Err("the server's TLS flags need a rediss:// URL");
             }
             ("redis" | "valkey", rest) => (rest, None),
             ("rediss" | "valkeys", rest) => (rest, Some(tls.unwrap_or_default())),
@@ -136,7 +138,8 @@ impl LiveSource {
         };
         let host = Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty());
         let given = |text: &str| Some(percent_decode(text)).filter(|text| !text.is_empty());
-        Ok(LiveSource {
+        Ok(LiveServer {
+            role: "source",
             address: ServerAddress { host: host.ok_or(INVALID)?.to_owned(), port },
             credentials: Credentials {
                 user: given(user),
@@ -145,6 +148,12 @@ impl LiveSource {
             },
             other_nodes: Mutex::default(),
         })
+    }
+
+    /// The same server, as the target of an export.
+    #[must_use]
+    pub fn into_target(self) -> LiveServer {
+        LiveServer { role: "target", ..self }
     }
 
     /// The address in the URL.
@@ -179,11 +188,11 @@ impl LiveSource {
             }
             // The advice on TLS names the flags for the cluster.
             kind if self.credentials.tls.is_some() => {
-                io::Error::new(kind, why.to_string().replace(" --", " --source-"))
+                io::Error::new(kind, why.to_string().replace(" --", &format!(" --{}-", self.role)))
             }
             _ => why,
         };
-        connect().map_err(|why| about(format_args!("source {address}"), with_advice(why)))
+        connect().map_err(|why| about(format_args!("{} {address}", self.role), with_advice(why)))
     }
 
     /// The primaries of its Redis Cluster in the order of their slots, also those without any.
@@ -211,16 +220,17 @@ impl LiveSource {
     }
 
     /// The servers that own slots, given its [primaries](Self::cluster_primaries).
-    pub(super) fn shards_of(&self, primaries: Vec<ClusterNode>) -> Vec<Shard> {
+    pub(super) fn shards_of(&self, primaries: &[ClusterNode]) -> Vec<Shard> {
         if primaries.is_empty() {
             return vec![Shard { address: self.address.clone(), slots: SlotRanges::all() }];
         }
-        primaries.into_iter().map(|node| node.shard).filter(|it| !it.slots.0.is_empty()).collect()
+        let shards = primaries.iter().map(|node| node.shard.clone());
+        shards.filter(|it| !it.slots.0.is_empty()).collect()
     }
 
     /// Connects to the current primary of these slots.
     pub(super) fn connect_to_primary(&self, slots: &SlotRanges) -> io::Result<RespConnection> {
-        let shards = self.shards_of(self.cluster_primaries()?);
+        let shards = self.shards_of(&self.cluster_primaries()?);
         let shard = shards.into_iter().find(|shard| shard.slots == *slots);
         self.connect(&shard.ok_or_else(|| io::Error::other("the slots have moved"))?.address)
     }
@@ -257,15 +267,15 @@ mod tests {
             ("redis://ann:a@b/c@db", "db:6379 ann/ a@b/c"),
             ("redis://ann:@db", "db:6379 ann/ fallback"),
         ] {
-            let source = LiveSource::parse(url, Some(b"fallback".to_vec()), None).expect(url);
+            let source = LiveServer::parse(url, Some(b"fallback".to_vec()), None).expect(url);
             let [user, password] = [source.credentials.user, source.credentials.password]
                 .map(|text| String::from_utf8(text.unwrap_or_default()).unwrap());
             assert_eq!(format!("{} {user}/ {password}", source.address), expected);
         }
         for url in ["redis://", "redis://db:x", "http://db", "redis://db/3"] {
-            assert!(LiveSource::parse(url, None, None).is_err(), "{url}");
+            assert!(LiveServer::parse(url, None, None).is_err(), "{url}");
         }
-        assert!(LiveSource::parse("redis://db", None, Some(TlsConnector::default())).is_err());
+        assert!(LiveServer::parse("redis://db", None, Some(TlsConnector::default())).is_err());
     }
 
     #[test]

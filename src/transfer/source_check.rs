@@ -11,7 +11,7 @@ use super::about;
 use super::connection::{Requester, ServerAddress};
 use super::psync::{SyncAnswer, request_sync};
 use super::report::TransferReport;
-use super::source::{ClusterNode, LiveSource, Shard, cluster_nodes};
+use super::source::{ClusterNode, LiveServer, Shard, cluster_nodes};
 use super::source_info::{SourceInfo, StreamEnd};
 use super::target::{OUTAGE_MAX, RetryTimer};
 use kvorum_net::resp_connection::RespConnection;
@@ -42,7 +42,7 @@ pub(super) struct SlotOwners {
 
 impl SlotOwners {
     /// Asks every primary, because only a node's own line in CLUSTER NODES has its open slots.
-    pub(super) fn read(source: &LiveSource) -> io::Result<SlotOwners> {
+    pub(super) fn read(source: &LiveServer) -> io::Result<SlotOwners> {
         let (primaries, mut versions) = (source.cluster_primaries()?, Vec::new());
         for ClusterNode { shard, is_failed, .. } in &primaries {
             let (address, is_owner) = (&shard.address, !shard.slots.0.is_empty());
@@ -63,14 +63,14 @@ impl SlotOwners {
                 versions.push((own.epoch, arrivals.ok().flatten()));
             }
         }
-        Ok(SlotOwners { shards: source.shards_of(primaries), versions })
+        Ok(SlotOwners { shards: source.shards_of(&primaries), versions })
     }
 }
 
 /// Runs `read` on the shards. Fails unless they had every key that was written before the call,
 /// and kept their slots throughout.
 pub(super) fn read_completely<T>(
-    source: &LiveSource,
+    source: &LiveServer,
     report: &mut TransferReport,
     read: impl FnOnce(&[Shard], &mut TransferReport) -> io::Result<T>,
 ) -> io::Result<T> {
@@ -93,7 +93,7 @@ pub(super) fn read_completely<T>(
 
 /// The point in a server's stream that is behind every write acknowledged so far.
 pub(super) fn final_stream_end(
-    source: &LiveSource,
+    source: &LiveServer,
     mut connection: RespConnection,
 ) -> io::Result<StreamEnd> {
     await_caught_up(source, &mut connection)?;
@@ -116,7 +116,7 @@ pub(super) fn stream_end(mut connection: RespConnection) -> io::Result<StreamEnd
 }
 
 /// Waits until a server has all that its primary has now, if it is a replica.
-fn await_caught_up(source: &LiveSource, server: &mut RespConnection) -> io::Result<()> {
+fn await_caught_up(source: &LiveServer, server: &mut RespConnection) -> io::Result<()> {
     let info = SourceInfo::read(server)?;
     if !info.is_replica {
         return Ok(());
@@ -140,7 +140,7 @@ fn await_caught_up(source: &LiveSource, server: &mut RespConnection) -> io::Resu
 
 /// The primary at the head of a replica's chain, and the end of its stream.
 pub(super) fn primary_stream_end(
-    source: &LiveSource,
+    source: &LiveServer,
     replica: &SourceInfo,
 ) -> io::Result<(ServerAddress, StreamEnd)> {
     let mut address = replica.linked_primary()?;

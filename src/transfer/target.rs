@@ -20,7 +20,7 @@ use super::connection::{
 };
 use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
-use super::source::cluster_nodes;
+use super::source::{ClusterNode, cluster_nodes};
 use super::write_deadline::{DeadlineClock, WriteDeadline};
 use super::{about, describe_key, now_ms, parse_number};
 use kvorum_net::resp_connection::{LIBRARY_NAME, RespConnection};
@@ -134,16 +134,40 @@ impl TargetCluster {
         }
         self.databases = connection.count_databases()?;
         self.learn_limits(&mut connection)?;
+        self.learn_nodes(&mut connection, &self.address.clone())
+    }
+
+    /// Lists the members that the node at `asked` knows, that node first.
+    fn learn_nodes(
+        &mut self,
+        connection: &mut RespConnection,
+        asked: &ServerAddress,
+    ) -> io::Result<()> {
         let is_local = connection.stream().is_local();
         let is_reachable = |host: &str| {
             is_local
                 || host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
         };
-        let mut nodes = cluster_nodes(&mut connection, &self.address)?;
+        let mut nodes = cluster_nodes(connection, asked)?;
         nodes.retain(|node| node.is_myself || is_reachable(&node.shard.address.host));
         nodes.shared_sort_by_key(|node| (!node.is_myself, node.is_failed));
         self.members = nodes.into_iter().map(|node| (node.id, node.shard.address)).collect();
+        self.preferred.set(0);
         Ok(())
+    }
+
+    /// Connects to any member, and learns of those that have joined since.
+    pub(super) fn connect_and_learn_members(&mut self) -> io::Result<RespConnection> {
+        let mut connection = self.connect()?;
+        let (_, asked) = self.members[self.preferred.get()].clone();
+        self.learn_nodes(&mut connection, &asked).map(|()| connection)
+    }
+
+    /// The members' states and slots, as a text that changes with them.
+    pub(super) fn describe_members(&self) -> io::Result<String> {
+        let nodes = cluster_nodes(&mut self.connect()?, &self.address)?;
+        let line = |it: &ClusterNode| format!("{} {} {:?}\n", it.id, it.is_failed, it.shard.slots);
+        Ok(nodes.iter().map(line).collect())
     }
 
     /// Reads the node's clock and limits. The defaults stay where the user may not.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
+use kvorum_base::restore_marker::EXPORT_MARKER;
 use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::string::hyperloglog_sketch::{HllRegisters, HllSketch, SketchEncoding};
 use kvorum_json::error::JsonError;
@@ -31,7 +32,7 @@ use super::key_scan::{
 };
 use super::report::{ROUNDED, TransferReport, counted};
 use super::scope_map::ScopeMap;
-use super::source::{LiveSource, Shard};
+use super::source::{LiveServer, Shard};
 use super::source_check::read_completely;
 use super::target::{TargetCluster, key_misfit};
 use super::{about, describe_key, now_ms};
@@ -199,7 +200,7 @@ pub(super) struct KeyDifference {
 
 /// Connections to both sides.
 pub(super) struct Comparison<'a> {
-    source: &'a LiveSource,
+    source: &'a LiveServer,
     target: &'a TargetCluster,
     shards: Vec<(Shard, RespConnection)>,
     node: RespConnection,
@@ -211,7 +212,7 @@ pub(super) struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     pub(super) fn open(
-        source: &'a LiveSource,
+        source: &'a LiveServer,
         shards: &[Shard],
         target: &'a TargetCluster,
         skips_unsupported: bool,
@@ -269,8 +270,10 @@ impl<'a> Comparison<'a> {
     }
 
     fn compare(&mut self, database: u64, keys: &[Bytes]) -> io::Result<Vec<KeyDifference>> {
-        let keys: Vec<Bytes> =
-            keys.iter().filter(|key| !self.scopes.is_marker(database, key)).cloned().collect();
+        let is_marker = |key: &Bytes| {
+            self.scopes.is_marker(database, key) || database == 0 && key == EXPORT_MARKER
+        };
+        let keys: Vec<Bytes> = keys.iter().filter(|key| !is_marker(key)).cloned().collect();
         let mut originals = std::collections::HashMap::new();
         for (shard, connection) in &mut self.shards {
             let own = keys_of(shard, connection, database, &keys)?;
@@ -329,7 +332,7 @@ fn keys_of(
 /// Compares both sides. Returns a line that says they are equal, or an error that lists the
 /// differences.
 pub fn verify(
-    source: &LiveSource,
+    source: &LiveServer,
     target: &TargetCluster,
     report: &mut TransferReport,
 ) -> io::Result<String> {

@@ -27,6 +27,12 @@ function distinctKeys(stats) {
   return stats?.value && sum(Object.values(counts));
 }
 
+/** The tiles of the tools that follow the cluster, with the times of their last rounds. */
+const FOLLOWERS = [
+  ["Backup lag", "last_backup_round_timestamp_seconds"],
+  ["Export lag", "last_export_round_timestamp_seconds"],
+];
+
 /** @type {(cluster: Cluster) => Node} */
 function renderTiles({ members, stats }) {
   const [all, latest] = [members?.value, latestSample()];
@@ -41,6 +47,11 @@ function renderTiles({ members, stats }) {
     ["All copies in memory", bytes(metric("data_memory_bytes"))],
     ["Clients", count(metric("connected_clients"))],
   ];
+  const nodes = Object.values(stats?.value ?? {});
+  for (const [name, gauge] of FOLLOWERS) {
+    const stored = Math.max(0, ...nodes.map((one) => one.metrics[gauge] ?? 0));
+    if (stored > 0) tiles.push([name, seconds(Math.max(1, Date.now() / 1000 - stored))]);
+  }
   return html(
     "div.tiles",
     ...tiles.map(([name, value]) => html("div.card.tile", html("span", name), html("b", value))),

@@ -42,9 +42,9 @@ pub(super) fn instructions(deployment: &Deployment, dir: &Path) -> String {
     sudo install -g kvorum -m 640 kvorum-node/* {CONFIG_DIR} && rm -r kvorum-node
     sudo systemctl enable --now kvorum
 
-3. On {host}, start the daily backups into /var/lib/kvorum-backups:
+3. On {host}, start the continuous backup into /var/lib/kvorum-backups:
 
-    sudo systemctl enable --now kvorum-backup.timer
+    sudo systemctl enable --now kvorum-backup-follow
 
 4. On this workstation, wait for all nodes, and look at them:
 

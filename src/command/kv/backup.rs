@@ -7,10 +7,11 @@ use crate::spec::handler::{BackupStep, Kv, SessionCommand};
 use crate::spec::{ExecKind, Spec};
 
 const fn step_spec(name: &'static str, step: BackupStep, summary: &'static str) -> Spec {
+    let is_for_feeds = !matches!(step, BackupStep::Done | BackupStep::Next | BackupStep::Start);
     Spec::new(name, 2, ExecKind::Session(SessionCommand::Kv(Kv::Backup(step))))
         .flags(&[Admin, Noscript, NoMulti], &[])
         .tips(&["nondeterministic_output"])
-        .docs(CommandGroup::Kvorum, "0.2.0", PER_NODE, summary)
+        .docs(CommandGroup::Kvorum, if is_for_feeds { "0.4.0" } else { "0.2.0" }, PER_NODE, summary)
 }
 
 /// Spec of the container command.
@@ -24,8 +25,20 @@ pub(crate) const SPEC: Spec = Spec::new(
     step_spec(
         "kv.backup|done",
         BackupStep::Done,
-        "Records that this connection's backup is stored, for the metric of its age",
+        "Records that this connection's backup or round is stored",
     ),
+    Spec {
+        arity: 3,
+        ..step_spec(
+            "kv.backup|follow",
+            BackupStep::Follow,
+            "Begins a backup, and collects the keys that change from then on; sent by `--follow`",
+        )
+    }
+    .args(&[Arg::oneof(
+        "follower",
+        &[Arg::pure_token("backup", "BACKUP"), Arg::pure_token("export", "EXPORT")],
+    )]),
     Spec::new("kv.backup|help", 2, ExecKind::Session(SessionCommand::Help))
         .flags(&[Loading, Stale], &[])
         .docs(CommandGroup::Kvorum, "0.2.0", CONSTANT, "Lists these subcommands"),
@@ -33,6 +46,20 @@ pub(crate) const SPEC: Spec = Spec::new(
         "kv.backup|next",
         BackupStep::Next,
         "Returns a number of keys and a compressed block of them, or an empty array at the end",
+    ),
+    Spec {
+        arity: -4,
+        ..step_spec(
+            "kv.backup|recheck",
+            BackupStep::Recheck,
+            "Has the next round delete those of these keys that the cluster lacks; returns how many",
+        )
+    }
+    .args(&[Arg::integer("database"), Arg::string("name").multiple()]),
+    step_spec(
+        "kv.backup|round",
+        BackupStep::Round,
+        "Begins a backup of the keys that have changed since the last one that was stored",
     ),
     Spec {
         arity: -2,
@@ -47,4 +74,5 @@ pub(crate) const SPEC: Spec = Spec::new(
         &[Arg::pure_token("stale", "STALE"), Arg::pure_token("partial", "PARTIAL")],
     )
     .optional()]),
+    step_spec("kv.backup|stop", BackupStep::Stop, "Stops following, so that no more rounds are due"),
 ]);

@@ -8,10 +8,12 @@
 use std::io;
 use std::sync::Arc;
 
+use kvorum_ring::key_placement::KeyPlacement;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::thread;
 use kvorum_storage::store::point_in_time::{PointInTime, RetainedBytes};
 use kvorum_transfer::backup::records::{KeyBlock, KeyEncoder};
+use kvorum_value::record::Record;
 
 use super::backlog::BlockBacklog;
 
@@ -21,21 +23,31 @@ struct InstantEncoder {
     /// The instants that have keys left. The last one is being scanned.
     parts: Vec<PointInTime>,
     keys: KeyEncoder<BlockSink>,
+    /// For a round, where the keys are. It says which of them are deleted.
+    placement: Option<Arc<KeyPlacement>>,
     backlog: Arc<Mutex<BlockBacklog>>,
 }
 
 /// Starts to encode `parts`. That ends when the backlog has lost its receiver.
-pub(super) fn spawn_encoder(parts: Vec<PointInTime>, backlog: BlockBacklog) -> io::Result<()> {
+pub(super) fn spawn_encoder(
+    parts: Vec<PointInTime>,
+    placement: Option<Arc<KeyPlacement>>,
+    backlog: BlockBacklog,
+) -> io::Result<()> {
     let encode = move || {
         let backlog = Arc::new(Mutex::new(backlog));
-        let encoded = InstantEncoder::new(parts, backlog.clone()).run();
+        let encoded = InstantEncoder::new(parts, placement, backlog.clone()).run();
         backlog.lock().finish(encoded);
     };
     thread::spawn("kvorum-backup", encode).map(drop)
 }
 
 impl InstantEncoder {
-    fn new(parts: Vec<PointInTime>, backlog: Arc<Mutex<BlockBacklog>>) -> InstantEncoder {
+    fn new(
+        parts: Vec<PointInTime>,
+        placement: Option<Arc<KeyPlacement>>,
+        backlog: Arc<Mutex<BlockBacklog>>,
+    ) -> InstantEncoder {
         let retained: Vec<RetainedBytes> = parts.iter().map(PointInTime::retained).collect();
         let shared = backlog.clone();
         let emit = move |block| {
@@ -44,20 +56,25 @@ impl InstantEncoder {
             while !retained.iter().any(RetainedBytes::is_any) && !backlog.wait_for_client()? {}
             backlog.push(block)
         };
-        InstantEncoder { parts, keys: KeyEncoder::new(Box::new(emit)), backlog }
+        InstantEncoder { parts, keys: KeyEncoder::new(Box::new(emit)), placement, backlog }
     }
 
     fn run(mut self) -> io::Result<()> {
-        let InstantEncoder { parts, keys, backlog } = &mut self;
+        let InstantEncoder { parts, keys, placement, backlog } = &mut self;
+        let mut write = |key: &[u8], record: Record<'_>, now| match placement {
+            // Under a former name, the key may be gone and yet exist.
+            Some(placement) if placement.serves(key) => keys.write_change(key, record, now),
+            _ => keys.write(key, record, now),
+        };
         while !parts.is_empty() {
             for part in parts.iter_mut() {
                 let now = part.now;
-                part.read_copies(|key, record| keys.write(key, record, now))?;
+                part.read_copies(|key, record| write(key, record, now))?;
             }
             let is_awaited = backlog.lock().wait_for_client()?;
             if let Some(part) = parts.last_mut().filter(|_| is_awaited) {
                 let now = part.now;
-                if !part.read(|key, record| keys.write(key, record, now))? {
+                if !part.read(|key, record| write(key, record, now))? {
                     parts.pop();
                 }
             }

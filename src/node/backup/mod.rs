@@ -9,15 +9,19 @@
 //! at that node's instant. The source has every write that was acknowledged before the run: each member
 //! has delivered its stream and hints, and the vnode is settled. A leader instead waits as for a read.
 //! A backup that tolerates it reads a vnode without either from the best copy that it can reach.
+//! A [feed] repeats the run for the keys that have changed.
 
 mod backlog;
 mod encoder;
+pub mod feed;
+mod feed_source;
 mod message;
 mod plan;
 pub mod run;
 mod source;
 
 use crate::cluster::Cluster;
+use crate::common::clock;
 use crate::engine::Engine;
 use crate::linear::LinearService;
 use crate::repair::RepairService;
@@ -29,12 +33,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::lock::Mutex;
+use kvorum_transfer::feed::FollowerKind;
 
 use backlog::BacklogUsage;
+use feed_source::FeedSource;
 use source::Capture;
 
 /// The kind of report as which the nodes send these requests.
 pub const REPORT_KIND: &[u8] = b"backup";
+
+/// A follower is forgotten after this time, when the alert for missing backups has taken over.
+const ROUND_MEMORY_MS: u64 = 27 * 3_600_000;
 
 /// What a backup may lack, rather than fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -56,8 +65,11 @@ pub struct Backups {
     linear: Arc<LinearService>,
     repair: Arc<RepairService>,
     captures: Mutex<BTreeMap<u64, Arc<Capture>>>,
+    feeds: Mutex<BTreeMap<u64, Arc<FeedSource>>>,
     backlogs: Arc<BacklogUsage>,
     last_ms: AtomicU64,
+    /// When the last stored round began, by [`FollowerKind`].
+    last_round_ms: [AtomicU64; 2],
 }
 
 impl Backups {
@@ -77,11 +89,25 @@ impl Backups {
             captures: Mutex::default(),
             backlogs: Arc::default(),
             last_ms,
+            feeds: Mutex::default(),
+            last_round_ms: Default::default(),
         }
     }
 
     /// When the last good backup began, of those that this node was told of; 0 without any.
     pub fn last(&self) -> UnixMs {
         UnixMs(self.last_ms.load(Ordering::Relaxed))
+    }
+
+    /// When the last round that such a follower has stored began. `None` if it has stopped in good
+    /// order, or long ago.
+    pub fn last_round(&self, kind: FollowerKind) -> Option<UnixMs> {
+        let time = self.last_round_ms[kind as usize].load(Ordering::Relaxed);
+        (clock::now().0.saturating_sub(time) < ROUND_MEMORY_MS).then_some(UnixMs(time))
+    }
+
+    /// The ids of the histories of this node's data. A cluster that has begun again empty has others.
+    pub fn history_ids(&self) -> Vec<u64> {
+        self.cluster.histories.ids()
     }
 }

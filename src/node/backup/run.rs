@@ -16,8 +16,9 @@ use kvorum_resp::value::RespValue;
 use kvorum_runtime::task::{Task, spawn};
 use kvorum_runtime::time::{Instant, sleep};
 use kvorum_transfer::backup::records::KeyBlock;
+use kvorum_transfer::feed::UNFINISHED_COPY;
 
-use super::message::{BackupRequest, CatalogKey, decode_block};
+use super::message::{BackupRequest, CatalogKey, decode_block, read_rest};
 use super::plan::BackupPlan;
 use super::source::{IDLE_MAX, INVALID_REQUEST};
 use super::{BackupTolerance, Backups, REPORT_KIND};
@@ -25,14 +26,29 @@ use super::{BackupTolerance, Backups, REPORT_KIND};
 /// How long a member has for a request. It may wait for a script or for its disk.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(55);
 
+/// What a run is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RunPurpose {
+    Backup,
+    /// A backup for which a reason why writes may be missing is only a warning.
+    StaleBackup,
+    /// The base of a [feed](super::feed), and one of its rounds.
+    Base,
+    Round,
+}
+
 /// A running backup. Dropping it frees the sources. Errors are reply lines.
 pub struct BackupRun {
     backups: Arc<Backups>,
     id: u64,
-    began_at: UnixMs,
+    /// It has the writes that were acknowledged before this time.
+    pub(super) began_at: UnixMs,
+    /// It has none that was sent after this time.
+    pub taken_at: UnixMs,
     /// The sources that have more blocks, the next one first.
     sources: VecDeque<NodeId>,
-    keepalive: Option<Task<()>>,
+    keepalive: Task<()>,
+    pub(super) has_unfinished_import: bool,
     /// About how many keys there are.
     pub keys: u64,
     /// Why acknowledged writes may be missing.
@@ -47,9 +63,23 @@ impl BackupRun {
         backups: Arc<Backups>,
         tolerance: BackupTolerance,
     ) -> Result<BackupRun, String> {
-        let (id, began_at, asked_at) = (fastrand::u64(..), clock::now(), Instant::now());
+        let (id, asked_at) = (fastrand::u64(..), Instant::now());
         let allows_stale = tolerance >= BackupTolerance::Stale;
-        let mut plan = BackupPlan::new(&backups, tolerance).await?;
+        let plan = BackupPlan::new(&backups, tolerance).await?;
+        let purpose = if allows_stale { RunPurpose::StaleBackup } else { RunPurpose::Backup };
+        let request = |vnodes| BackupRequest::Begin { id, vnodes, allows_stale };
+        BackupRun::begin(backups, plan, (id, asked_at), purpose, &request).await
+    }
+
+    /// Has each source of `plan` take its instants, by a `request` for its vnodes.
+    pub(super) async fn begin(
+        backups: Arc<Backups>,
+        mut plan: BackupPlan,
+        (id, asked_at): (u64, Instant),
+        purpose: RunPurpose,
+        request: &(dyn Fn(Vec<VnodeId>) -> BackupRequest + Sync),
+    ) -> Result<BackupRun, String> {
+        let (began_at, allows_stale) = (clock::now(), purpose == RunPurpose::StaleBackup);
         let mut warnings = std::mem::take(&mut plan.warnings);
         let sources: Vec<NodeId> = plan.sources.keys().copied().collect();
         let is_streamed = |vnode: &VnodeId| !backups.executor.groups.contains(*vnode);
@@ -67,30 +97,33 @@ impl BackupRun {
             warnings
                 .insert("it was taken with --allow-stale, so recent writes may be missing".into());
         }
-        let (keeping, kept) = (backups.clone(), sources.clone());
-        let keepalive = Some(spawn(async move {
-            loop {
-                sleep(IDLE_MAX / 4).await;
-                for &source in &kept {
-                    drop(keeping.spawn_request(source, BackupRequest::Keep { id }));
-                }
-            }
-        }));
-        let (sources, libraries) = (sources.into(), None);
-        let mut run =
-            BackupRun { backups, id, began_at, sources, keepalive, keys: 0, warnings, libraries };
+        let mut run = BackupRun {
+            keepalive: backups.keep_alive(id, sources.clone()),
+            backups,
+            id,
+            began_at,
+            taken_at: began_at,
+            sources: sources.into(),
+            has_unfinished_import: false,
+            keys: 0,
+            warnings,
+            libraries: None,
+        };
         // Before and after the instants, since a restore may end or begin in between.
-        run.check_restores(&plan, allows_stale).await?;
-        let begin = |(source, vnodes)| (source, BackupRequest::Begin { id, vnodes, allows_stale });
+        run.check_restores(&plan, purpose).await?;
+        let begin = |(source, vnodes)| (source, request(vnodes));
         let begun = run.backups.ask_each(plan.sources.clone().into_iter().map(begin));
         let begun = match plan.has_leaderless_shard {
             true => begun.await,
             false => run.backups.executor.with_shards_locked(asked_at, begun).await?,
         };
-        for (_, keys) in begun {
-            run.keys = run.keys.saturating_add(Cursor::new(&keys?).varint().unwrap_or(0));
+        run.taken_at = clock::now();
+        for (source, keys) in begun {
+            let keys = Cursor::new(&keys?).varint().unwrap_or(0);
+            run.keys = run.keys.saturating_add(keys);
+            run.sources.retain(|&it| it != source || keys > 0 || purpose != RunPurpose::Round);
         }
-        run.check_restores(&plan, allows_stale).await?;
+        run.check_restores(&plan, purpose).await?;
         if allows_stale {
             run.libraries = run.read_values(&plan, CatalogKey::Libraries).await?;
         }
@@ -111,29 +144,33 @@ impl BackupRun {
             Err(why) if why.starts_with(INVALID_REQUEST) => return Ok(None),
             reply => reply?,
         };
-        let (mut at, mut values) = (Cursor::new(&reply), Vec::new());
-        while !at.is_empty() {
-            values.push(at.bytes().map_err(|why| format!("ERR {source}: {why}"))?.to_vec());
-        }
-        Ok(Some(values))
+        let values = read_rest(&mut Cursor::new(&reply), |at| Ok(at.bytes()?.to_vec()));
+        values.map(Some).map_err(|why| format!("ERR {source}: {why}"))
     }
 
     /// Rejects a cluster that is half restored: its backup would look complete, and replace good ones.
     async fn check_restores(
         &mut self,
         plan: &BackupPlan,
-        allows_stale: bool,
+        purpose: RunPurpose,
     ) -> Result<(), String> {
         const UNFINISHED: &str = "a restore is running or has broken off, so keys are missing";
         const MOVING: &str = "an import has not cut over, so keys may be missing, and none expires";
         if self.read_values(plan, CatalogKey::FollowMarker).await?.is_some_and(|it| !it.is_empty())
         {
             self.warnings.insert(MOVING.into());
+            self.has_unfinished_import = true;
         }
         let restores = self.read_values(plan, CatalogKey::RestoreMarker).await?;
         match restores.unwrap_or_default().first() {
             None => {}
-            Some(_) if allows_stale => _ = self.warnings.insert(UNFINISHED.into()),
+            Some(_) if purpose == RunPurpose::StaleBackup => {
+                self.warnings.insert(UNFINISHED.into());
+            }
+            Some(restore) if purpose != RunPurpose::Backup => {
+                let command = finishing_command(restore);
+                return Err(format!("TRYAGAIN {UNFINISHED_COPY}: `{command}` has not ended"));
+            }
             Some(restore) => {
                 return Err(format!(
                     "ERR {UNFINISHED}. Finish it with `{}`, or give it up as `kvorum status` \
@@ -163,11 +200,16 @@ impl BackupRun {
         Ok(None)
     }
 
+    pub(super) fn check_read(&self) -> Result<(), String> {
+        match self.sources.is_empty() {
+            true => Ok(()),
+            false => Err("ERR the backup has not been read to its end".into()),
+        }
+    }
+
     /// Tells the reachable members that the backup is stored.
     pub async fn confirm(self) -> Result<(), String> {
-        if !self.sources.is_empty() {
-            return Err("ERR the backup has not been read to its end".into());
-        }
+        self.check_read()?;
         let done = |member| (member, BackupRequest::Done(self.began_at));
         self.backups.ask_each(self.backups.reachable_members().into_iter().map(done)).await;
         Ok(())
@@ -176,7 +218,7 @@ impl BackupRun {
 
 impl Drop for BackupRun {
     fn drop(&mut self) {
-        self.keepalive.iter().for_each(Task::abort);
+        self.keepalive.abort();
         for &source in &self.sources {
             drop(self.backups.spawn_request(source, BackupRequest::End { id: self.id }));
         }
@@ -211,7 +253,24 @@ impl Backups {
         replies
     }
 
-    fn spawn_request(self: &Arc<Backups>, to: NodeId, request: BackupRequest) -> Task<MemberReply> {
+    /// Tells `sources` that the backup or feed `id` is running, until the task is aborted.
+    pub(super) fn keep_alive(self: &Arc<Backups>, id: u64, sources: Vec<NodeId>) -> Task<()> {
+        let backups = self.clone();
+        spawn(async move {
+            loop {
+                sleep(IDLE_MAX / 4).await;
+                for &source in &sources {
+                    drop(backups.spawn_request(source, BackupRequest::Keep { id }));
+                }
+            }
+        })
+    }
+
+    pub(super) fn spawn_request(
+        self: &Arc<Backups>,
+        to: NodeId,
+        request: BackupRequest,
+    ) -> Task<MemberReply> {
         let backups = self.clone();
         spawn(async move { backups.ask(to, request).await })
     }

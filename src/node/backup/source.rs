@@ -17,12 +17,14 @@ use kvorum_base::wire::WireWrite;
 use kvorum_linear::replica::GroupRoute;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
+use kvorum_ring::key_placement::KeyPlacement;
 use kvorum_runtime::task::{spawn, spawn_blocking};
 use kvorum_runtime::time::sleep;
 use kvorum_runtime::warn;
-use kvorum_storage::store::point_in_time::PointInTime;
+use kvorum_storage::store::point_in_time::{BeginInstant, PointInTime};
 use kvorum_transfer::backup::create::SOURCE_FAILED;
 use kvorum_transfer::backup::records::KeyBlock;
+use kvorum_transfer::feed::FollowerKind;
 use kvorum_value::view::ValueKind;
 
 use super::Backups;
@@ -30,7 +32,7 @@ use super::backlog::BlockBacklog;
 use super::encoder::spawn_encoder;
 use super::message::{BackupRequest, CatalogKey, CopyRank, CopyState, encode_block};
 
-/// A capture ends if no request for it arrives for this long.
+/// A capture or feed ends if no request for it arrives for this long.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// How the reply to a request of a later release begins.
@@ -70,9 +72,10 @@ impl Backups {
         match request {
             BackupRequest::Drain(sources) => self.drain_to(&sources).await?,
             BackupRequest::Begin { id, vnodes, allows_stale } => {
-                let parts = self.take_instants(vnodes, allows_stale).await?;
-                reply.put_varint(parts.iter().map(|part| part.keys).sum());
-                self.start_capture(id, parts)?;
+                let begin =
+                    |store: &_, vnodes: &_, now| Some(PointInTime::begin(store, vnodes, now));
+                let parts = self.take_instants(vnodes, allows_stale, Arc::new(begin)).await?;
+                reply.put_varint(self.start_capture(id, parts, None)?);
             }
             BackupRequest::Read { id } => {
                 match self.capture(id)?.blocks.lock().await.recv().await {
@@ -81,11 +84,31 @@ impl Backups {
                     None => return Err(format!("ERR {me} has failed to read its keys")),
                 }
             }
-            BackupRequest::Keep { id } => drop(self.capture(id)?),
+            BackupRequest::Keep { id } => {
+                let feed = self.feeds.lock().get(&id).cloned();
+                feed.inspect(|feed| feed.is_used.store(true, Ordering::Relaxed));
+                drop(self.capture(id));
+            }
             BackupRequest::End { id } => drop(self.captures.lock().remove(&id)),
             BackupRequest::Done(time) => self.record_backup(time).await,
             BackupRequest::Rank(vnodes) => self.rank_copies(&vnodes, &mut reply),
             BackupRequest::Values(key) => reply = self.read_hash(key).await?,
+            BackupRequest::Follow { id, vnodes } => {
+                reply.put_varint(self.begin_feed(id, vnodes).await?);
+            }
+            BackupRequest::Round { id, number, confirmed } => {
+                reply.put_varint(self.begin_round(id, (number, confirmed)).await?);
+            }
+            BackupRequest::Recheck { id, keys } => {
+                reply.put_varint(self.record_missing(id, keys).await?);
+            }
+            BackupRequest::Unfollow { id } => self.end_feed(id).await,
+            BackupRequest::Followed(kind, time) => {
+                self.last_round_ms[kind as usize].store(time.0, Ordering::Relaxed);
+                if kind == FollowerKind::Backup {
+                    self.last_ms.fetch_max(time.0, Ordering::Relaxed);
+                }
+            }
         }
         Ok(reply)
     }
@@ -103,10 +126,11 @@ impl Backups {
     }
 
     /// One instant for each group among `vnodes`, and one for the others.
-    async fn take_instants(
+    pub(super) async fn take_instants(
         self: &Arc<Backups>,
         mut vnodes: Vec<VnodeId>,
         allows_stale: bool,
+        begin: Arc<BeginInstant>,
     ) -> Result<Vec<PointInTime>, String> {
         let (me, mut reads, mut parts) = (self.cluster.id(), Vec::new(), Vec::new());
         vnodes.sort_unstable();
@@ -115,11 +139,11 @@ impl Backups {
             let own: Vec<_> =
                 vnodes.extract_if(.., |vnode| group.spec.vnodes.contains(&vnode.0)).collect();
             if !own.is_empty() {
-                let backups = self.clone();
+                let (backups, begin) = (self.clone(), begin.clone());
                 reads.push(spawn(async move {
                     match allows_stale && group.route() == GroupRoute::Down {
                         true => backups.linear.read_replica(group.spec.id, own).await,
-                        false => backups.executor.read_group_instant(&group, own).await,
+                        false => backups.executor.read_group_instant(&group, own, begin).await,
                     }
                 }));
             }
@@ -134,9 +158,9 @@ impl Backups {
             // Also afterwards, in case the vnode has left or been unsettled in between.
             let begin = || {
                 let _one = backups.executor.local.lock_exclusive_if_multi(&vnodes);
-                PointInTime::begin(&backups.engine.store, &vnodes, clock::now())
+                begin(&backups.engine.store, &vnodes, clock::now())
             };
-            is_whole().then(begin).filter(|_| is_whole())
+            is_whole().then(begin).flatten().filter(|_| is_whole())
         });
         let part = part.await.ok().flatten();
         parts.push(part.ok_or_else(|| format!("TRYAGAIN {me} is catching up with its peers"))?);
@@ -211,14 +235,21 @@ impl Backups {
         read.await.unwrap_or_else(Err).map_err(|why| format!("ERR {me} {SOURCE_FAILED}: {why}"))
     }
 
-    fn start_capture(self: &Arc<Backups>, id: u64, parts: Vec<PointInTime>) -> Result<(), String> {
+    /// Returns the number of keys. A round has the `placement` of its feed.
+    pub(super) fn start_capture(
+        self: &Arc<Backups>,
+        id: u64,
+        parts: Vec<PointInTime>,
+        placement: Option<Arc<KeyPlacement>>,
+    ) -> Result<u64, String> {
+        let keys = parts.iter().map(|part| part.keys).sum();
         let (me, (sender, blocks)) = (self.cluster.id(), mpsc::channel(BLOCKS_AHEAD));
         let mut captures = self.captures.lock();
         if captures.len() >= CAPTURES_MAX {
             return Err(format!("TRYAGAIN {me} is busy with {CAPTURES_MAX} other backups"));
         }
         let backlog = BlockBacklog::new(&self.engine, &self.backlogs, sender);
-        spawn_encoder(parts, backlog)
+        spawn_encoder(parts, placement, backlog)
             .map_err(|why| format!("ERR {me} cannot start a thread: {why}"))?;
         captures.insert(id, Arc::new(Capture { blocks: blocks.into(), is_used: true.into() }));
         let backups = self.clone();
@@ -229,7 +260,7 @@ impl Backups {
             }
             backups.captures.lock().remove(&id);
         });
-        Ok(())
+        Ok(keys)
     }
 
     fn capture(&self, id: u64) -> Result<Arc<Capture>, String> {

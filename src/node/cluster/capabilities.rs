@@ -33,6 +33,8 @@ pub(crate) enum Capability {
     Chains = 56,
     /// Runs CLIENT's subcommands for a peer, and [takes redirected invalidations](crate::pubsub::redirect).
     RemoteClients = 57,
+    /// Collects the names of changed keys for a follower.
+    Feeds = 58,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -59,6 +61,7 @@ impl Capabilities {
         Capability::FreeDisk,
         Capability::Chains,
         Capability::RemoteClients,
+        Capability::Feeds,
     ]);
 
     /// Those of this node.

@@ -112,6 +112,11 @@ fn begin_history(stage: HistoryStage, peers: BTreeSet<NodeId>) -> History {
 }
 
 impl HistoryCheck {
+    /// The ids of the history, the oldest first.
+    pub(crate) fn ids(&self) -> Vec<u64> {
+        self.claims.lock().history.ids.iter().copied().collect()
+    }
+
     /// Loads the history of `node`, or begins one.
     pub(super) fn new(
         node_state: &Arc<NodeState>,

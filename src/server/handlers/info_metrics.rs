@@ -16,6 +16,7 @@ use kvorum_node::common::clock;
 use kvorum_node::linear::view::GroupView;
 use kvorum_node::status::MemberStatus;
 use kvorum_resp::reply::Reply;
+use kvorum_transfer::feed::FollowerKind;
 
 use super::{info, kv_status};
 use crate::Server;
@@ -141,6 +142,19 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
     set.gauge("expiring_keys", "Keys with a TTL.", expiring);
     let help = "When the last good backup began, in Unix time; 0 if the node knows of none.";
     set.gauge("last_backup_timestamp_seconds", help, server.node.backups.last().0 / 1_000);
+    let [backup_s, export_s] = FollowerKind::ALL
+        .map(|kind| server.node.backups.last_round(kind).map_or(0, |it| it.0 / 1_000));
+    let help = "When the last round of `backup --follow` began, in Unix time; 0 if none is due.";
+    set.gauge("last_backup_round_timestamp_seconds", help, backup_s);
+    let help = "When the last round of `export --follow` began, in Unix time; 0 if none is due.";
+    set.gauge("last_export_round_timestamp_seconds", help, export_s);
+    let (followers, names_size) = server.node.backups.feed_usage();
+    set.gauge("followers", "Backups and exports for which the node collects changes.", followers);
+    set.gauge(
+        "follower_names_bytes",
+        "Memory of the names of the keys that have changed for them.",
+        names_size,
+    );
     let help = "When the last scrub ended, in Unix time; 0 if none has.";
     set.gauge("last_scrub_timestamp_seconds", help, engine.scrubber.stats().last_ended.0 / 1_000);
     let stats = engine.memory();

@@ -27,7 +27,7 @@ pub(crate) fn run(
     out: &mut Reply,
 ) {
     match what {
-        Kv::Backup(step) => kv_backup::run(server, session, step, args, out),
+        Kv::Backup(step) => kv_backup::run(server, session, step, args),
         Kv::Diagnose => kv_diagnose::run(server, session),
         Kv::Status => kv_status::run(server, out),
         Kv::Ready => match args[1..] {

@@ -1,5 +1,5 @@
-//! KV.BACKUP: a task runs a connection's [backup](kvorum_node::backup), and answers its requests in
-//! order. The backup ends with the connection, and at its first error.
+//! KV.BACKUP: a task runs a connection's [backup](kvorum_node::backup) or feed, and answers its
+//! requests in order. Both end with the connection, and a backup or round also at its first error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +8,19 @@ use tokio::sync::mpsc;
 
 use kvorum_command::spec::error::CommandError;
 use kvorum_command::spec::handler::BackupStep;
-use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::spec::parse::{is_keyword, parse_i64};
 use kvorum_node::Node;
 use kvorum_node::backup::BackupTolerance;
+use kvorum_node::backup::feed::Feed;
 use kvorum_node::backup::run::BackupRun;
 use kvorum_node::common::Submitted;
 use kvorum_node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use kvorum_resp::reply::Reply;
 use kvorum_resp::value::{self, RespValue};
+use kvorum_ring::database::Database;
 use kvorum_runtime::task::spawn;
 use kvorum_runtime::time::timeout;
+use kvorum_transfer::feed::FollowerKind;
 
 use super::kv_report::{fields, integer};
 use crate::Server;
@@ -30,27 +33,16 @@ const STALL_MAX: Duration = Duration::from_secs(600);
 const NOT_RUNNING: &str = "ERR this connection has no backup, or has not read it for ten minutes";
 
 /// Runs one of its subcommands.
-pub(super) fn run(
-    server: &Server,
-    session: &mut Session,
-    step: BackupStep,
-    args: &[&[u8]],
-    out: &mut Reply,
-) {
-    let tolerance = match args[2..] {
-        [] => BackupTolerance::Nothing,
-        [word] if is_keyword(word, "stale") => BackupTolerance::Stale,
-        [word] if is_keyword(word, "partial") => BackupTolerance::Partial,
-        _ => return out.error(CommandError::Syntax.line()),
-    };
+pub(super) fn run(server: &Server, session: &mut Session, step: BackupStep, args: &[&[u8]]) {
     let calls = session.backup.get_or_insert_with(|| {
         let (calls, received) = mpsc::unbounded_channel();
         spawn(serve(server.node.clone(), session.replies.clone(), received));
         calls
     });
     let (position, protocol) = (session.replies.reserve(), session.protocol);
+    let args = args[2..].iter().map(|arg| arg.to_vec()).collect();
     // The task runs as long as the session has this sender.
-    let _ = calls.send(BackupCall { step, tolerance, position, protocol });
+    let _ = calls.send(BackupCall { step, args, position, protocol });
     session.track_pending(Submitted::Pending, ExpectedReply::Read);
 }
 
@@ -59,18 +51,18 @@ async fn serve(
     replies: Arc<ReplyQueue>,
     mut calls: mpsc::UnboundedReceiver<BackupCall>,
 ) {
-    let mut run = None;
+    let mut state = BackupState::default();
     loop {
         let call = match timeout(STALL_MAX, calls.recv()).await {
             Ok(Some(call)) if !replies.is_closed() => call,
             Ok(_) => return,
             Err(_) => {
-                run = None;
+                state = BackupState::default();
                 continue;
             }
         };
         let mut out = Reply::new(call.protocol);
-        match answer(&node, &mut run, &call).await {
+        match state.answer(&node, &call).await {
             Ok(reply) => value::encode(&reply, &mut out),
             Err(line) => out.error(line),
         }
@@ -80,32 +72,82 @@ async fn serve(
     }
 }
 
-/// Leaves `run` empty after an error.
-async fn answer(
-    node: &Arc<Node>,
-    run: &mut Option<BackupRun>,
-    call: &BackupCall,
-) -> Result<RespValue, String> {
-    match (call.step, run.take().filter(|_| call.step != BackupStep::Start)) {
-        (BackupStep::Start, _) => {
-            let started = BackupRun::start(node.backups.clone(), call.tolerance).await?;
-            Ok(describe(node, run.insert(started)))
-        }
-        (BackupStep::Next, Some(mut running)) => {
-            let block = running.next_block().await?;
-            *run = Some(running);
-            let items = block.map(|block| [integer(block.keys), RespValue::bulk(block.compressed)]);
-            Ok(RespValue::array(items.into_iter().flatten()))
-        }
-        (BackupStep::Done, Some(running)) => {
-            running.confirm().await.map(|()| RespValue::Simple("OK".into()))
-        }
-        (_, None) => Err(NOT_RUNNING.into()),
+/// What a connection is reading.
+#[derive(Default)]
+struct BackupState {
+    run: Option<BackupRun>,
+    feed: Option<Feed>,
+}
+
+impl BackupState {
+    async fn answer(&mut self, node: &Node, call: &BackupCall) -> Result<RespValue, String> {
+        let ok = RespValue::Simple("OK".into());
+        let started = match call.step {
+            BackupStep::Start => {
+                let tolerance = parse_tolerance(&call.args)?;
+                *self = BackupState::default();
+                BackupRun::start(node.backups.clone(), tolerance).await?
+            }
+            BackupStep::Follow => {
+                let is_named = |kind: &FollowerKind| is_keyword(&call.args[0], kind.name());
+                let kind = FollowerKind::ALL.into_iter().find(is_named).ok_or_else(syntax_error)?;
+                *self = BackupState::default();
+                let (feed, base) = Feed::start(node.backups.clone(), kind).await?;
+                self.feed = Some(feed);
+                base
+            }
+            BackupStep::Round => {
+                self.run = None;
+                self.feed.as_mut().ok_or(NOT_RUNNING)?.begin_round().await?
+            }
+            BackupStep::Next => return self.next_block().await,
+            BackupStep::Done => {
+                let run = self.run.take().ok_or(NOT_RUNNING)?;
+                return match &mut self.feed {
+                    Some(feed) => feed.confirm(&run).map(|()| ok),
+                    None => run.confirm().await.map(|()| ok),
+                };
+            }
+            BackupStep::Recheck => {
+                let number = parse_i64(&call.args[0]).ok();
+                let database = Database::selectable().find(|it| Some(it.0.into()) == number);
+                let database = database.ok_or("ERR DB index is out of range")?;
+                let feed = self.feed.as_ref().ok_or(NOT_RUNNING)?;
+                return feed.recheck(database, &call.args[1..]).await.map(integer);
+            }
+            BackupStep::Stop => {
+                std::mem::take(self).feed.ok_or(NOT_RUNNING)?.stop().await;
+                return Ok(ok);
+            }
+        };
+        Ok(describe(node, self.run.insert(started)))
+    }
+
+    async fn next_block(&mut self) -> Result<RespValue, String> {
+        let mut run = self.run.take().ok_or(NOT_RUNNING)?;
+        let block = run.next_block().await?;
+        self.run = Some(run);
+        let items = block.map(|block| [integer(block.keys), RespValue::bulk(block.compressed)]);
+        Ok(RespValue::array(items.into_iter().flatten()))
+    }
+}
+
+fn syntax_error() -> String {
+    String::from_utf8_lossy(&CommandError::Syntax.line()).into_owned()
+}
+
+fn parse_tolerance(args: &[Vec<u8>]) -> Result<BackupTolerance, String> {
+    match args {
+        [] => Ok(BackupTolerance::Nothing),
+        [word] if is_keyword(word, "stale") => Ok(BackupTolerance::Stale),
+        [word] if is_keyword(word, "partial") => Ok(BackupTolerance::Partial),
+        _ => Err(syntax_error()),
     }
 }
 
 fn describe(node: &Node, run: &BackupRun) -> RespValue {
     let words = |words: Vec<Vec<u8>>| RespValue::array(words.into_iter().map(RespValue::bulk));
+    let id_text = |id: u64| RespValue::bulk(format!("{id:016x}"));
     fields([
         ("cluster", RespValue::bulk(node.cluster.topology().cluster().to_owned())),
         ("layout", RespValue::bulk(node.cluster.layout().name())),
@@ -117,5 +159,7 @@ fn describe(node: &Node, run: &BackupRun) -> RespValue {
         ("keys", integer(run.keys)),
         ("warnings", RespValue::array(run.warnings.iter().cloned().map(RespValue::bulk))),
         ("libraries", run.libraries.clone().map_or(RespValue::Null, words)),
+        ("time", integer(run.taken_at.0)),
+        ("history", RespValue::array(node.backups.history_ids().into_iter().map(id_text))),
     ])
 }

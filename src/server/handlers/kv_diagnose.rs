@@ -16,6 +16,7 @@ use kvorum_diagnosis::health_report::HealthReport;
 use kvorum_diagnosis::problem::Problem;
 use kvorum_node::Node;
 use kvorum_node::common::Submitted;
+use kvorum_node::common::clock;
 use kvorum_node::common::reply_queue::ReplyBytes;
 use kvorum_node::health::HealthProbe;
 use kvorum_resp::decode::decode;
@@ -24,6 +25,7 @@ use kvorum_resp::value::{self, RespValue};
 use kvorum_ring::layout::Layout;
 use kvorum_runtime::task::spawn;
 use kvorum_storage::log::disk::local_disk;
+use kvorum_transfer::feed::FollowerKind;
 
 use super::key_visibility::{limited_reader, redact_health};
 use super::stall_responder::try_report;
@@ -98,6 +100,9 @@ fn own_report(server: &Server) -> HealthReport {
         // A node that is not ready may be loading the file, or have a disk that does not answer.
         redis_dump: report.unready.is_none().then(|| redis_dump(&settings)).flatten(),
         systemd_unit: std::env::var(SYSTEMD_UNIT).ok().filter(|unit| !unit.is_empty()),
+        round_ages_s: FollowerKind::ALL.map(|kind| {
+            Some(clock::now().0.saturating_sub(server.node.backups.last_round(kind)?.0) / 1_000)
+        }),
         is_at_maxclients: server.clients.len() >= settings.maxclients,
         client_settings: client_settings(&settings),
         ..report

@@ -51,7 +51,6 @@ use kvorum_config::settings::Settings;
 use kvorum_coordinator::blocked_queue::UnblockReason;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_net::stream::{Stream, StreamWriter};
-use kvorum_node::backup::BackupTolerance;
 use kvorum_node::common::batch::Batch;
 use kvorum_node::common::clock;
 use kvorum_node::common::reply_queue::ReplyQueue;
@@ -115,7 +114,8 @@ pub(super) enum ReplyMode {
 #[derive(Debug)]
 pub(super) struct BackupCall {
     pub(super) step: BackupStep,
-    pub(super) tolerance: BackupTolerance,
+    /// The arguments after the subcommand.
+    pub(super) args: Vec<Vec<u8>>,
     pub(super) position: u64,
     pub(super) protocol: Protocol,
 }

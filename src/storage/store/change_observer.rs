@@ -1,7 +1,8 @@
 //! The one place that sees each change of a key in a vnode's table, before it is made.
 //!
 //! ```text
-//!  find_mut ─┐                        ┌─► backups copy the old state
+//!                                     ┌─► backups copy the old state
+//!  find_mut ─┐                        ├─► followers collect the names for their next round
 //!  insert  ──┤                        ├─► a transaction's undo log keeps the old block
 //!  unlink  ──┼─► the vnode's observer ┼─► WATCH learns that a missing key has got a value
 //!  clear   ──┤                        ├─► listeners, such as blocked clients, get the names
@@ -16,11 +17,13 @@ use kvorum_base::unlikely;
 
 use super::block::Block;
 use super::change_listener::Listeners;
+use super::change_tracker::VnodeTrackers;
 use super::checkpoint::capture::ChangedKeys;
 use super::overflow::recall::recall;
 use super::point_in_time::VnodeScans;
 use super::table::TableMut;
 use super::undo_log::UndoLog;
+use super::vnode_read::is_alive;
 use super::watched_absence::AbsenceTickets;
 use super::{Store, VnodeState};
 
@@ -28,6 +31,7 @@ use super::{Store, VnodeState};
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
     pub(super) scans: VnodeScans,
+    pub(super) trackers: VnodeTrackers,
     pub(super) undo: Option<UndoLog>,
     pub(super) absences: AbsenceTickets,
     pub(super) listeners: Listeners,
@@ -38,6 +42,7 @@ impl Subscribers {
     #[cold]
     fn before_change(&mut self, hash: u64, block: &Block) {
         self.scans.before_change(hash, block);
+        self.trackers.record(hash, block.key());
         self.undo.iter_mut().for_each(|undo| undo.record_stored(hash, block));
         self.listeners.record(block.key());
         self.on_moved(hash);
@@ -46,6 +51,7 @@ impl Subscribers {
     #[cold]
     pub(super) fn on_inserted(&mut self, hash: u64, key: &[u8]) {
         self.scans.on_inserted(hash, key);
+        self.trackers.record(hash, key);
         self.undo.iter_mut().for_each(|undo| undo.record_missing(hash, key));
         self.listeners.record(key);
         self.on_moved(hash);
@@ -66,6 +72,7 @@ impl Subscribers {
 
     fn is_empty(&self) -> bool {
         self.scans.is_empty()
+            && self.trackers.is_empty()
             && self.undo.is_none()
             && self.absences.is_empty()
             && self.listeners.is_empty()
@@ -75,6 +82,10 @@ impl Subscribers {
     #[cold]
     pub(super) fn on_removed(&mut self, hash: u64, block: &Block) {
         self.scans.on_removed(hash, block);
+        // A follower has heard of the delete that left a tombstone.
+        if !self.trackers.is_empty() && is_alive(&block.encoding()) {
+            self.trackers.record(hash, block.key());
+        }
         self.undo.iter_mut().for_each(|undo| undo.record_stored(hash, block));
         self.listeners.record(block.key());
         self.on_moved(hash);

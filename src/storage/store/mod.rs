@@ -24,6 +24,8 @@
 //! txn                 atomic changes to several keys and vnodes
 //! change_observer     the one place that sees each change of a key
 //! point_in_time       reading all keys as they were at one instant
+//! change_tracker      the names of the keys that have changed since a follower's last round
+//! name_set            their sets
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
 //! defrag              moving keys out of sparse pages
@@ -50,6 +52,7 @@ pub(super) mod accounting;
 pub(super) mod block;
 pub mod change_listener;
 mod change_observer;
+pub mod change_tracker;
 pub mod checkpoint;
 pub mod cold_read;
 mod compressed_pages;
@@ -76,6 +79,7 @@ pub mod loaded_values;
 pub mod lock_wait;
 pub mod merge;
 pub(crate) mod merkle_scan;
+pub mod name_set;
 pub mod no_touch;
 pub mod off_lock_write;
 mod open_documents;

@@ -821,8 +821,10 @@ impl VnodeWrite<'_> {
     /// backup has yet to read them.
     pub(crate) fn clear(&mut self, position: LogPosition) {
         let (store, seed) = (self.store, self.seed());
-        if let Some(Subscribers { scans, listeners, checkpoint, .. }) = self.vnode.observer.active()
+        if let Some(Subscribers { scans, trackers, listeners, checkpoint, .. }) =
+            self.vnode.observer.active()
         {
+            trackers.record_clear();
             listeners.record_clear();
             checkpoint.iter_mut().for_each(|changed| changed.record_clear());
             if !scans.is_empty() {

@@ -35,8 +35,8 @@ pub fn compress(content: &[u8]) -> Vec<u8> {
 }
 
 /// Writes a file block by block.
-pub(super) struct BlockWriter<W> {
-    out: W,
+pub(crate) struct BlockWriter<W> {
+    pub(crate) out: W,
     pub(super) checksum: u64,
     block: Vec<u8>,
     pub(super) size: u64,
@@ -50,16 +50,16 @@ impl<W: Write> BlockWriter<W> {
     }
 
     /// Continues a file of `size` bytes, whose last block has this checksum.
-    pub(super) fn resume(out: W, checksum: u64, size: u64) -> BlockWriter<W> {
+    pub(crate) fn resume(out: W, checksum: u64, size: u64) -> BlockWriter<W> {
         BlockWriter { out, checksum, block: Vec::new(), size }
     }
 
-    pub(super) fn write_content(&mut self, content: &[u8]) -> io::Result<()> {
+    pub(crate) fn write_content(&mut self, content: &[u8]) -> io::Result<()> {
         content.chunks(CONTENT_SIZE_MAX).try_for_each(|part| self.write_compressed(&compress(part)))
     }
 
     /// Writes what [`compress`] has returned.
-    pub(super) fn write_compressed(&mut self, compressed: &[u8]) -> io::Result<()> {
+    pub(crate) fn write_compressed(&mut self, compressed: &[u8]) -> io::Result<()> {
         self.block.clear();
         self.block.extend((compressed.len() as u32).to_le_bytes());
         self.block.extend_from_slice(compressed);
@@ -77,7 +77,7 @@ impl<W: Write> BlockWriter<W> {
 }
 
 /// Reads the content of a file. It ends only where the file is complete.
-pub(super) struct BlockReader<R> {
+pub(crate) struct BlockReader<R> {
     input: R,
     checksum: u64,
     /// Where the last block has started in the file, and where the next one does.
@@ -86,7 +86,12 @@ pub(super) struct BlockReader<R> {
     block: Vec<u8>,
     content: Vec<u8>,
     consumed: usize,
+    /// The bytes of content before the last block.
+    content_before: u64,
+    /// Whether the input may end after any block, and has no last one.
+    is_endless: bool,
     is_complete: bool,
+    is_truncated: bool,
 }
 
 fn invalid(text: impl Into<String>) -> io::Error {
@@ -108,16 +113,35 @@ impl<R: Read> BlockReader<R> {
             }
             _ => return Err(invalid(describe_other_file(&header))),
         }
-        Ok(BlockReader {
+        let reader = BlockReader::of_endless(input, xxh3_64(&header), HEADER_SIZE as u64);
+        Ok(BlockReader { is_endless: false, ..reader })
+    }
+
+    /// Reads blocks up to the end of `input`, which is at `offset` of its file.
+    pub(crate) fn of_endless(input: R, checksum: u64, offset: u64) -> BlockReader<R> {
+        BlockReader {
             input,
-            checksum: xxh3_64(&header),
+            checksum,
             offset: 0,
-            next_offset: HEADER_SIZE as u64,
+            next_offset: offset,
             block: Vec::new(),
             content: Vec::new(),
             consumed: 0,
+            content_before: 0,
+            is_endless: true,
             is_complete: false,
-        })
+            is_truncated: false,
+        }
+    }
+
+    /// The bytes of content that have been consumed.
+    pub(crate) fn content_read(&self) -> u64 {
+        self.content_before + self.consumed as u64
+    }
+
+    /// Whether it has met the end of the input.
+    pub(super) fn has_ended(&self) -> bool {
+        self.is_complete || self.is_truncated
     }
 
     /// The offset and the checksum at the end of the last block, if all of it is consumed.
@@ -134,9 +158,11 @@ impl<R: Read> BlockReader<R> {
     fn read_more(&mut self, size: usize) -> io::Result<()> {
         let read = self.input.by_ref().take(size as u64).read_to_end(&mut self.block)?;
         self.next_offset += read as u64;
-        match read == size {
-            true => Ok(()),
-            false => Err(invalid(format!("the backup is truncated at byte {}", self.next_offset))),
+        self.is_complete = self.is_endless && self.block.is_empty();
+        self.is_truncated = read < size && !self.is_complete;
+        match self.is_truncated {
+            true => Err(invalid(format!("the backup is truncated at byte {}", self.next_offset))),
+            false => Ok(()),
         }
     }
 
@@ -144,7 +170,8 @@ impl<R: Read> BlockReader<R> {
         self.block.clear();
         self.offset = self.next_offset;
         self.read_more(size_of::<u32>())?;
-        let size = u32::from_le_bytes(*self.block.first_chunk().expect("it was read")) as usize;
+        let Some(size) = self.block.first_chunk() else { return Ok(()) };
+        let size = u32::from_le_bytes(*size) as usize;
         if size > BLOCK_SIZE_MAX {
             return Err(self.damaged("it is too large"));
         }
@@ -154,7 +181,7 @@ impl<R: Read> BlockReader<R> {
         if self.checksum != u64::from_le_bytes(*checksum) {
             return Err(self.damaged("its checksum is wrong"));
         }
-        if size == 0 {
+        if size == 0 && !self.is_endless {
             self.is_complete = self.input.by_ref().take(1).read_to_end(&mut self.block)? == 0;
             return self
                 .is_complete
@@ -167,7 +194,7 @@ impl<R: Read> BlockReader<R> {
                 lz4_flex::block::decompress(lz4, size).ok().filter(|content| content.len() == size)
             });
         self.content = content.ok_or_else(|| self.damaged("it cannot be decompressed"))?;
-        self.consumed = 0;
+        self.content_before += std::mem::take(&mut self.consumed) as u64;
         Ok(())
     }
 }
@@ -177,6 +204,9 @@ fn describe_other_file(header: &[u8]) -> &'static str {
         [] => "this is not a backup: it is empty",
         _ if MAGIC.starts_with(&header[..header.len().min(MAGIC.len())]) => {
             "the backup is truncated in its header"
+        }
+        _ if header.starts_with(super::changes::MAGIC) => {
+            "this file has only the changes after a backup; name the directory of both"
         }
         _ if has_header(header) => "this is not a backup, but an RDB file: use `kvorum import`",
         [0x1f, 0x8b, ..] => "this is not a backup, but a gzip file: decompress it first",

@@ -17,23 +17,29 @@ use super::records::put_list;
 const TIME_MAX_MS: u64 = 253_402_300_799_000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Catalog {
+pub(crate) struct Catalog {
     /// Random, so that a restore recognizes its own earlier attempt.
-    pub(super) id: u64,
-    pub(super) time_ms: u64,
-    pub(super) cluster: Vec<u8>,
-    pub(super) release: Vec<u8>,
+    pub(crate) id: u64,
+    pub(crate) time_ms: u64,
+    pub(crate) cluster: Vec<u8>,
+    pub(crate) release: Vec<u8>,
     /// The layout and the level of the default keyspace.
-    pub(super) layout: Vec<u8>,
-    pub(super) level: Vec<u8>,
+    pub(crate) layout: Vec<u8>,
+    pub(crate) level: Vec<u8>,
     /// Why acknowledged writes may be missing.
-    pub(super) warnings: Vec<Vec<u8>>,
+    pub(crate) warnings: Vec<Vec<u8>>,
     /// The arguments of KV.KEYSPACE CREATE for each keyspace, in the order of creation.
-    pub(super) keyspaces: Vec<Vec<Vec<u8>>>,
+    pub(crate) keyspaces: Vec<Vec<Vec<u8>>>,
     /// The lines of ACL LIST.
-    pub(super) users: Vec<Vec<u8>>,
+    pub(crate) users: Vec<Vec<u8>>,
     /// The source texts of the function libraries.
-    pub(super) libraries: Vec<Vec<u8>>,
+    pub(crate) libraries: Vec<Vec<u8>>,
+}
+
+/// A time as `restore --until` takes it.
+pub fn format_time(time_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(time_ms.min(TIME_MAX_MS));
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 fn put_strings(out: &mut Vec<u8>, strings: &[Vec<u8>]) {

@@ -6,6 +6,8 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek, Write};
 
+use bytes::Bytes;
+
 use crate::connection::{Requester, is_temporary, map_field};
 use crate::key_scan::{call_patiently, libraries};
 use crate::report::TransferReport;
@@ -57,12 +59,12 @@ impl Requester for NodeConnection {
     }
 }
 
-fn unexpected() -> io::Error {
+pub(crate) fn unexpected() -> io::Error {
     io::Error::other("unexpected reply to KV.BACKUP")
 }
 
 /// The strings of an array.
-pub(super) fn strings_of(array: &RespValue) -> Option<Vec<Vec<u8>>> {
+pub(crate) fn strings_of(array: &RespValue) -> Option<Vec<Vec<u8>>> {
     array.as_items()?.iter().map(|item| item.as_bytes().map(Vec::from)).collect()
 }
 
@@ -106,9 +108,7 @@ pub fn back_up(
     let (catalog, total) = catalog_of(&started, users, libraries).ok_or_else(unexpected)?;
     report.libraries = catalog.libraries.len() as u64;
     report.begin_step(Some(total));
-    let (mut writer, mut keys) = (BlockWriter::create(out)?, 0);
-    writer.write_content(&catalog.encode())?;
-    loop {
+    let mut next_block = || {
         let reply = match node.ask(&[b"KV.BACKUP", b"NEXT"])? {
             RespValue::Error(text) => {
                 let text = message_of(&text);
@@ -117,23 +117,41 @@ pub fn back_up(
             }
             reply => reply,
         };
-        match reply.as_items() {
-            Some([RespValue::Integer(count @ 0..), RespValue::Bulk(block)])
-                if !block.is_empty() =>
-            {
-                writer.write_compressed(block)?;
-                keys += *count as u64;
-                report.count_keys(*count as u64);
-            }
-            Some([]) => break,
-            _ => return Err(unexpected()),
-        }
-    }
-    writer.write_content(&end_record(keys))?;
-    let size = writer.finish()?;
+        block_of(&reply)
+    };
+    let size = write_backup(&catalog, &mut next_block, out, report)?;
     report.remark(format!("the backup has {}", format_bytes(size)));
     catalog.warnings.iter().for_each(|it| report.remark(format!("warning: {}", printable(it))));
     Ok(())
+}
+
+/// The number of keys and their block in a reply to KV.BACKUP NEXT; `None` after the last.
+pub(crate) fn block_of(reply: &RespValue) -> io::Result<Option<(u64, Bytes)>> {
+    match reply.as_items() {
+        Some([RespValue::Integer(keys @ 0..), RespValue::Bulk(block)]) if !block.is_empty() => {
+            Ok(Some((*keys as u64, block.clone())))
+        }
+        Some([]) => Ok(None),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Writes a whole file, and returns its size.
+pub(super) fn write_backup(
+    catalog: &Catalog,
+    next_block: &mut dyn FnMut() -> io::Result<Option<(u64, Bytes)>>,
+    out: impl Write,
+    report: &mut TransferReport,
+) -> io::Result<u64> {
+    let (mut writer, mut keys) = (BlockWriter::create(out)?, 0);
+    writer.write_content(&catalog.encode())?;
+    while let Some((count, block)) = next_block()? {
+        writer.write_compressed(&block)?;
+        keys += count;
+        report.count_keys(count);
+    }
+    writer.write_content(&end_record(keys))?;
+    writer.finish()
 }
 
 /// Tells the cluster that the backup is stored, for its metric.
@@ -167,12 +185,12 @@ fn start(node: &mut dyn Requester, report: &mut TransferReport) -> io::Result<Re
 }
 
 /// A node's error reply at its full length, since it may name a command to run.
-fn message_of(error: &[u8]) -> String {
+pub(crate) fn message_of(error: &[u8]) -> String {
     String::from_utf8_lossy(error).replace(char::is_control, "?")
 }
 
 /// Also returns the number of keys to expect.
-fn catalog_of(
+pub(crate) fn catalog_of(
     started: &RespValue,
     users: Vec<Vec<u8>>,
     libraries: Vec<Vec<u8>>,

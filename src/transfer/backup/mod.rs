@@ -5,18 +5,22 @@
 //!  └──── on each coordinator ────┘
 //! ```
 //!
-//! The file holds values as clients see them, without dots, so it fits any cluster.
+//! The file holds values as clients see them, without dots, so it fits any cluster. A second file
+//! may hold its later [changes], from which any [moment] is restored.
 
 pub mod blocks;
-mod catalog;
+pub mod catalog;
+pub mod changes;
 pub mod create;
 #[cfg(any(test, feature = "simulation"))]
 pub mod fixtures;
 pub mod growing;
+pub mod history;
 mod input;
 mod keyspaces;
 pub(super) mod marker;
-mod reader;
+pub mod moment;
+pub(crate) mod reader;
 pub mod records;
 pub mod restore;
 #[cfg(test)]

@@ -7,17 +7,19 @@ use std::io::{self, BufRead, Read};
 use kvorum_rdb::decode::PartSink;
 use kvorum_rdb::file::KeyHeader;
 use kvorum_rdb::value::{
-    EntryId, HashField, RdbConsumer, RdbDelivery, RdbGroup, RdbStreamEntry, StreamMetadata,
-    ValuePart,
+    EntryId, HashField, RdbConsumer, RdbDelivery, RdbGroup, RdbStreamEntry, RdbValue,
+    StreamMetadata, ValuePart,
 };
 use kvorum_value::view::ValueKind;
 
 use super::blocks::BlockReader;
 use super::catalog::Catalog;
-use super::records::KINDS;
+use super::records::{DELETED, KINDS};
 
-pub(super) struct BackupReader<R> {
-    input: BlockReader<R>,
+pub(crate) struct BackupReader<R> {
+    pub(crate) input: BlockReader<R>,
+    /// Whether it reads [rounds](super::changes): they have deletions, and another may follow.
+    is_changes: bool,
     /// The types of the values of the last key that are left, the next one last.
     unread: Vec<ValueKind>,
     keys: u64,
@@ -26,19 +28,32 @@ pub(super) struct BackupReader<R> {
 impl<R: Read> BackupReader<R> {
     pub(super) fn open(input: R) -> io::Result<(Catalog, BackupReader<R>)> {
         let mut input = BlockReader::open(input)?;
-        Ok((Catalog::read(&mut input)?, BackupReader { input, unread: Vec::new(), keys: 0 }))
+        let catalog = Catalog::read(&mut input)?;
+        Ok((catalog, BackupReader { is_changes: false, ..BackupReader::of_changes(input) }))
     }
 
-    /// The next key, and the types of its values: at least one. Unread values are skipped.
-    pub(super) fn next_key(&mut self) -> io::Result<Option<(KeyHeader, Vec<ValueKind>)>> {
+    pub(crate) fn of_changes(input: BlockReader<R>) -> BackupReader<R> {
+        BackupReader { input, is_changes: true, unread: Vec::new(), keys: 0 }
+    }
+
+    /// The next key, and the types of its values: none if it is deleted. Unread values are skipped.
+    pub(crate) fn next_key(&mut self) -> io::Result<Option<(KeyHeader, Vec<ValueKind>)>> {
         self.skip_values()?;
-        let input = &mut self.input;
-        let kinds = input.list(|input| {
-            let kind = KINDS.get(usize::from(input.byte()?));
-            kind.copied().ok_or_else(|| input.damaged("a type is unknown"))
-        })?;
-        if kinds.is_empty() {
-            return match input.number()? == self.keys && input.fill_buf()?.is_empty() {
+        let (input, mut kinds) = (&mut self.input, Vec::new());
+        let count = input.number()?;
+        for _ in 0..count {
+            match input.byte()? {
+                DELETED if self.is_changes && count == 1 => {}
+                number => kinds.push(
+                    *KINDS
+                        .get(usize::from(number))
+                        .ok_or_else(|| input.damaged("a type is unknown"))?,
+                ),
+            }
+        }
+        if count == 0 {
+            let is_counted = input.number()? == std::mem::take(&mut self.keys);
+            return match is_counted && (self.is_changes || input.fill_buf()?.is_empty()) {
                 true => Ok(None),
                 false => Err(input.damaged("the number of keys is wrong")),
             };
@@ -50,11 +65,24 @@ impl<R: Read> BackupReader<R> {
     }
 
     /// Skips the unread values of that key.
-    pub(super) fn skip_values(&mut self) -> io::Result<()> {
+    pub(crate) fn skip_values(&mut self) -> io::Result<()> {
         while !self.unread.is_empty() {
             self.read_value(&mut |_| Ok(()))?;
         }
         Ok(())
+    }
+
+    /// Reads the value that clients see, which is the last of that key; `None` if it is deleted.
+    pub(crate) fn read_visible(&mut self) -> io::Result<Option<RdbValue<'static>>> {
+        let mut value = None;
+        while !self.unread.is_empty() {
+            value = None;
+            self.read_value(&mut |part| {
+                RdbValue::append(&mut value, part);
+                Ok(())
+            })?;
+        }
+        Ok(value)
     }
 
     /// As [`BlockReader::block_end`].

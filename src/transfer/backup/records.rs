@@ -45,6 +45,9 @@ pub(super) const KINDS: [ValueKind; 7] = {
     [String, List, Hash, Set, Zset, Stream, Json]
 };
 
+/// The type in the record of a [deleted key](super::changes).
+pub(super) const DELETED: u8 = u8::MAX;
+
 /// A block ends with the first key after so much content.
 const BLOCK_SIZE: usize = CONTENT_SIZE_MAX / 8;
 
@@ -74,8 +77,34 @@ impl<F: FnMut(KeyBlock) -> io::Result<()>> KeyEncoder<F> {
 
     /// Adds a key as it is at `now`, unless no client sees it. `record` is its full state.
     pub fn write(&mut self, stored: &[u8], record: Record<'_>, now: UnixMs) -> io::Result<()> {
+        self.write_if_visible(stored, record, now).map(drop)
+    }
+
+    /// The same, but a key that no client sees is added as deleted.
+    pub fn write_change(
+        &mut self,
+        stored: &[u8],
+        record: Record<'_>,
+        now: UnixMs,
+    ) -> io::Result<()> {
+        if self.write_if_visible(stored, record, now)? || Database::of(stored) == Database::INTERNAL
+        {
+            return Ok(());
+        }
+        self.content.put(&[1, DELETED]);
+        self.put_name(stored, None);
+        self.end_key()
+    }
+
+    /// Returns whether it has added the key.
+    fn write_if_visible(
+        &mut self,
+        stored: &[u8],
+        record: Record<'_>,
+        now: UnixMs,
+    ) -> io::Result<bool> {
         match record {
-            _ if Database::of(stored) == Database::INTERNAL => return Ok(()),
+            _ if Database::of(stored) == Database::INTERNAL => return Ok(false),
             Record::Plain(plain) if plain.is_visible(now) => {
                 let value = plain.value.unpack().ok_or(io::ErrorKind::InvalidData)?;
                 self.put_key(stored, &[ValueKind::String], plain.expire_at);
@@ -83,11 +112,15 @@ impl<F: FnMut(KeyBlock) -> io::Result<()>> KeyEncoder<F> {
             }
             Record::FullState(entry) => match entry.without_expired(now) {
                 entry if entry.visible(now).is_some() => self.write_entry(stored, &entry, now)?,
-                _ => return Ok(()),
+                _ => return Ok(false),
             },
-            Record::Plain(_) => return Ok(()),
+            Record::Plain(_) => return Ok(false),
             _ => return Err(io::Error::other("a stored record is not a full state")),
         }
+        self.end_key().map(|()| true)
+    }
+
+    fn end_key(&mut self) -> io::Result<()> {
         self.keys += 1;
         if self.content.len() >= BLOCK_SIZE { self.flush() } else { Ok(()) }
     }
@@ -113,6 +146,10 @@ impl<F: FnMut(KeyBlock) -> io::Result<()>> KeyEncoder<F> {
         let number = |kind| KINDS.iter().position(|other| other == kind).expect("all are listed");
         self.content.put_varint(kinds.len() as u64);
         kinds.iter().for_each(|kind| self.content.put_u8(number(kind) as u8));
+        self.put_name(stored, expire_at);
+    }
+
+    fn put_name(&mut self, stored: &[u8], expire_at: Option<UnixMs>) {
         self.content.put_varint(Database::of(stored).0.into());
         self.content.put_bytes(name_of(stored));
         put_optional(&mut self.content, expire_at.map(|at| at.0));
@@ -226,7 +263,7 @@ fn put_metadata(out: &mut Vec<u8>, metadata: &StreamMetadata) {
 }
 
 /// What follows the last of `keys` keys.
-pub(super) fn end_record(keys: u64) -> Vec<u8> {
+pub(crate) fn end_record(keys: u64) -> Vec<u8> {
     let mut record = vec![0];
     record.put_varint(keys);
     record

@@ -27,7 +27,7 @@ use super::catalog::{Catalog, user_name};
 use super::create::strings_of;
 use super::keyspaces::KeyspaceRestore;
 use super::marker::RestoreMarker;
-use super::reader::BackupReader;
+use super::moment::{Moment, MomentReader};
 
 const NOT_EMPTY: &str = "the cluster has data; restore into an empty one, or bring back some keys \
                          with --prefix; --prefix '' brings back all that are missing";
@@ -63,7 +63,7 @@ impl<'s> KeyFilter<'s> {
     /// The next key of `reader` that is in the scope, and the types of its values.
     fn next_key(
         &mut self,
-        reader: &mut BackupReader<impl Read>,
+        reader: &mut MomentReader<'_, impl Read>,
     ) -> io::Result<Option<(KeyHeader, Vec<ValueKind>)>> {
         while let Some((key, kinds)) = reader.next_key()? {
             let matches = |prefix: &Vec<u8>| key.name.starts_with(prefix);
@@ -104,11 +104,11 @@ impl<'s> KeyFilter<'s> {
 /// Reads a whole backup of `size` bytes, and counts the keys in `scope`.
 pub fn check(
     (input, size): (impl Read, Option<u64>),
-    scope: &RestoreScope,
+    (scope, moment): (&RestoreScope, Option<&Moment>),
     report: &mut TransferReport,
 ) -> io::Result<()> {
     report.begin_step(size);
-    let (catalog, mut reader) = BackupReader::open(report.counting(input))?;
+    let (catalog, mut reader) = MomentReader::open(report.counting(input), moment)?;
     let (now_ms, mut with_siblings) = (now_ms(), 0);
     let mut filter = KeyFilter::new(scope);
     while let Some((key, kinds)) = filter.next_key(&mut reader)? {
@@ -133,6 +133,8 @@ pub struct Restore<'a> {
     pub target: &'a TargetCluster,
     /// What to bring back.
     pub scope: &'a RestoreScope,
+    /// The changes to apply to the backup.
+    pub moment: Option<&'a Moment>,
     /// The command line that continues it, for `kvorum status`.
     pub command: &'a str,
     /// Whether anything may have been written.
@@ -147,7 +149,7 @@ impl<'a> Restore<'a> {
         report: &mut TransferReport,
     ) -> io::Result<()> {
         report.begin_step(size);
-        let (catalog, mut reader) = BackupReader::open(report.counting(input))?;
+        let (catalog, mut reader) = MomentReader::open(report.counting(input), self.moment)?;
         self.admit(&catalog, report)?;
         let (mut loader, mut filter) =
             (KeyLoader::dry(Some(self.target), report), KeyFilter::new(self.scope));
@@ -166,7 +168,7 @@ impl<'a> Restore<'a> {
         report: &mut TransferReport,
     ) -> io::Result<()> {
         report.begin_step(size);
-        let (catalog, mut reader) = BackupReader::open(report.counting(input))?;
+        let (catalog, mut reader) = MomentReader::open(report.counting(input), self.moment)?;
         let mut filter = KeyFilter::new(self.scope);
         let mut next = filter.next_key(&mut reader)?;
         let (marker, keyspaces) = self.admit(&catalog, report)?;
@@ -335,7 +337,7 @@ fn is_enabled(line: &[u8]) -> bool {
 /// added beside another value, and they then hide it.
 fn load_key(
     loader: &mut KeyLoader<'_>,
-    reader: &mut BackupReader<impl Read>,
+    reader: &mut MomentReader<'_, impl Read>,
     key: KeyHeader,
     kinds: &[ValueKind],
 ) -> io::Result<()> {

@@ -11,7 +11,7 @@ use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_peer::message::forward::FwdStatus;
 use kvorum_runtime::task::spawn_blocking;
-use kvorum_storage::store::point_in_time::PointInTime;
+use kvorum_storage::store::point_in_time::{BeginInstant, PointInTime};
 
 use super::LinearGroup;
 
@@ -23,12 +23,13 @@ impl Executor {
         self: &Arc<Self>,
         group: &LinearGroup,
         vnodes: Vec<VnodeId>,
+        begin: Arc<BeginInstant>,
     ) -> Option<PointInTime> {
         self.read_confirmed(group.serving_scheduler()?, move |leader, batch| {
             let _one = leader.local.lock_exclusive_if_multi(&vnodes);
-            PointInTime::begin(&leader.engine.store, &vnodes, batch.now)
+            begin(&leader.engine.store, &vnodes, batch.now)
         })
-        .await
+        .await?
     }
 
     /// Runs `read`, and waits for the commit. `None` unless this node leads the group throughout.

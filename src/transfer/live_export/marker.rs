@@ -1,0 +1,138 @@
+//! The hash in database 0 of an export's target, which says what the target holds.
+//!
+//! ```text
+//! cluster, history   the name of the cluster, and the id of its oldest history
+//! state              complete: the keys are those of one round; applying: of several
+//! time               the time of the last complete round
+//! run, step          which export has written last, and how often
+//! ```
+//!
+//! It is written in a transaction under WATCH. So a late request of a lost connection does nothing,
+//! and a target that has lost writes shows an earlier step.
+
+use std::io;
+
+use kvorum_base::restore_marker::EXPORT_MARKER;
+use kvorum_net::resp_connection::put_request;
+use kvorum_resp::value::RespValue;
+
+use crate::backup::catalog::format_time;
+use crate::connection::map_field;
+use crate::feed::Setback;
+use crate::feed::connection::RoundStart;
+use crate::{now_ms, parse_number, printable};
+
+pub(super) const NAME: &[u8] = EXPORT_MARKER.as_bytes();
+
+/// The hash, as the target has it.
+pub(super) struct FoundMarker {
+    cluster: Vec<u8>,
+    history: Vec<u8>,
+    /// The run and the step.
+    position: (u64, u64),
+}
+
+impl FoundMarker {
+    /// Reads a reply to HGETALL.
+    pub(super) fn parse(reply: &RespValue) -> Option<FoundMarker> {
+        let text = |name| map_field(reply, name)?.as_bytes();
+        Some(FoundMarker {
+            cluster: text("cluster")?.into(),
+            history: text("history")?.into(),
+            position: (parse_number(text("run")?)?, parse_number(text("step")?)?),
+        })
+    }
+}
+
+/// What one export has written to the hash (sans-I/O).
+#[derive(Default)]
+pub(super) struct ExportMarker {
+    cluster: Vec<u8>,
+    /// Empty until it has taken the target.
+    history: Vec<u8>,
+    /// A later export has a higher one.
+    run: u64,
+    sent_step: u64,
+    /// The target must show at least this step; `None` when a base begins.
+    stored_step: Option<u64>,
+}
+
+impl ExportMarker {
+    /// Decides whether the base `start` may overwrite a target. `has_keys` asks the target.
+    pub(super) fn admit(
+        &mut self,
+        found: Option<&FoundMarker>,
+        start: &RoundStart,
+        (has_keys, replaces): (bool, bool),
+    ) -> io::Result<()> {
+        let is_first = self.history.is_empty();
+        if !is_first && !start.history.contains(&self.history) {
+            return Err(io::Error::other(
+                "the cluster has begun again without its data, so the target is left as it is",
+            ));
+        }
+        match found {
+            Some(found) if start.history.contains(&found.history) => {}
+            Some(_) if replaces && is_first => {}
+            Some(found) => {
+                return Err(io::Error::other(format!(
+                    "the target has the export of another cluster, or of \"{}\" before it lost \
+                     its data; --replace overwrites it",
+                    printable(&found.cluster)
+                )));
+            }
+            None if has_keys && !replaces => {
+                return Err(io::Error::other(format!(
+                    "the target has keys, but not the hash {EXPORT_MARKER} of a running export; \
+                     --replace overwrites them, and deletes those that the cluster lacks"
+                )));
+            }
+            None => {}
+        }
+        if is_first {
+            self.run = now_ms().max(found.map_or(0, |it| it.position.0.saturating_add(1)));
+        }
+        self.cluster = start.catalog.cluster.clone();
+        (self.history, self.stored_step) =
+            (start.history.first().cloned().unwrap_or_default(), None);
+        Ok(())
+    }
+
+    /// Fails unless the target has all that this export has stored, and nothing of a later one.
+    pub(super) fn check(&self, found: Option<&FoundMarker>) -> io::Result<()> {
+        let position = found.map(|it| it.position);
+        if position.is_some_and(|(run, _)| run > self.run) {
+            return Err(io::Error::other("another export has taken over the target"));
+        }
+        match position < self.stored_step.map(|step| (self.run, step)) {
+            true => Err(Setback::Break("the target has lost keys".into()).into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Encodes the next step. `complete_ms` is the time of the round that the target then equals.
+    pub(super) fn put_step(&mut self, complete_ms: Option<u64>, out: &mut Vec<u8>) {
+        self.sent_step += 1;
+        let [run, step] = [self.run, self.sent_step].map(|number| number.to_string());
+        let time = complete_ms.map(format_time);
+        let mut args: Vec<&[u8]> = vec![b"HSET", NAME, b"cluster", &self.cluster];
+        args.extend([
+            b"history",
+            &self.history[..],
+            b"run",
+            run.as_bytes(),
+            b"step",
+            step.as_bytes(),
+        ]);
+        match &time {
+            Some(time) => args.extend([b"state", &b"complete"[..], b"time", time.as_bytes()]),
+            None => args.extend([&b"state"[..], b"applying"]),
+        }
+        put_request(out, &args);
+    }
+
+    /// The target has confirmed the last step.
+    pub(super) fn on_stored(&mut self) {
+        self.stored_step = Some(self.sent_step);
+    }
+}

@@ -1,0 +1,331 @@
+//! Exports a cluster to a running Redis, Valkey or Redis Cluster, as a sink of its [feed](crate::feed).
+//!
+//! ```text
+//!  marker: applying ─► the base ─► scan for other keys ─► round ─► marker: complete ─► round …
+//! ```
+//!
+//! The target is never flushed, since it is needed most when the cluster is in trouble. A key that
+//! only the target has is deleted by a round, after the key's source has found it missing.
+//!
+//! Invariant: while the marker says `complete`, the target equals the round of the marker's time.
+
+mod marker;
+mod primary;
+mod writer;
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use kvorum_base::limits::KEY_SIZE_MAX;
+use kvorum_base::restore_marker::EXPORT_MARKER;
+use kvorum_rdb::file::KeyHeader;
+use kvorum_rdb::value::RdbValue;
+use kvorum_ring::database::Database;
+use kvorum_runtime::time::Instant;
+
+use crate::backup::catalog::format_time;
+use crate::describe_key;
+use crate::feed::connection::{FeedConnection, RoundStart, RoundSummary};
+use crate::feed::follower::{FeedSink, Follower};
+use crate::feed::{FollowerKind, Setback};
+use crate::key_list::KeyList;
+use crate::key_scan::for_each_page;
+use crate::report::{TransferReport, counted};
+use crate::source::LiveServer;
+use crate::stop_request::StopRequest;
+use crate::target::TargetCluster;
+
+use marker::ExportMarker;
+use primary::as_retry;
+use writer::TargetWriter;
+
+/// A round of up to so many bytes is one transaction. Others are written in batches.
+const TRANSACTION_SIZE_MAX: usize = 64 << 20;
+const BATCH_SIZE: usize = 512 << 10;
+
+/// The bytes of names that the cluster is asked about at once.
+const RECHECK_SIZE: usize = 64 << 10;
+
+/// A scan of the target stops for a round after so many deletions, or this long, so that the names
+/// fit in the sources' memory.
+const SCAN_DELETIONS_MAX: u64 = 10_000;
+const SCAN_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// What an export may do to its target.
+#[derive(Clone, Copy, Debug)]
+pub struct ExportOptions {
+    /// Whether it overwrites keys that no export of this cluster has written.
+    pub replaces: bool,
+    /// The time between rounds; `None` copies once.
+    pub interval: Option<Duration>,
+}
+
+/// Makes `server` equal to `cluster`, and keeps it so until the cut-over.
+pub fn export_to_server(
+    cluster: &mut TargetCluster,
+    server: &LiveServer,
+    options: ExportOptions,
+    stop: &StopRequest,
+    report: &mut TransferReport,
+) -> io::Result<()> {
+    let writer = Some(TargetWriter::open(server)?);
+    let (marker, skipped, complete_ms) = Default::default();
+    let mut export = ServerExport { server, options, writer, marker, skipped, complete_ms };
+    let sink = (FollowerKind::Export, &mut export as &mut dyn FeedSink);
+    let followed = Follower::new(cluster, sink, options.interval, stop, report).run();
+    let ended = followed.and_then(|()| export.with_writer(|it, to| to.remove_marker(&it.marker)));
+    if !export.skipped.is_empty() {
+        report.remark(format!("skipped, because the target cannot take it:{}", export.skipped));
+    }
+    ended.map_err(|why| match export.complete_ms.map(format_time) {
+        Some(time) => io::Error::other(format!(
+            "{why}\nThe last complete round was of {time}. The hash {EXPORT_MARKER} says whether \
+             the target still equals it."
+        )),
+        None => why,
+    })
+}
+
+struct ServerExport<'a> {
+    server: &'a LiveServer,
+    options: ExportOptions,
+    /// `None` after an error.
+    writer: Option<TargetWriter>,
+    marker: ExportMarker,
+    skipped: KeyList,
+    /// The time of the last round that the target has equalled.
+    complete_ms: Option<u64>,
+}
+
+impl ServerExport<'_> {
+    /// Runs `act` with the connections, and drops them if it fails.
+    fn with_writer<T>(
+        &mut self,
+        act: impl FnOnce(&mut Self, &mut TargetWriter) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut writer = self.writer.take().map_or_else(|| TargetWriter::open(self.server), Ok)?;
+        let done = act(self, &mut writer).map_err(|why| match Setback::of(&why) {
+            // The marker proves nothing about the other primaries.
+            Some(Setback::Retry(cause)) if writer.is_cluster() => {
+                Setback::Break(cause.clone()).into()
+            }
+            _ => why,
+        })?;
+        self.writer = Some(writer);
+        Ok(done)
+    }
+
+    /// Takes the target for the base `start`. Returns whether it has keys.
+    fn claim(&mut self, writer: &mut TargetWriter, start: &RoundStart) -> io::Result<bool> {
+        let mut has_keys = false;
+        for primary in &mut writer.primaries {
+            has_keys |= primary.has_keys()?;
+        }
+        // The marker's primary may have restarted empty, while the others have this export's keys.
+        let is_own_cluster = writer.is_cluster() && self.complete_ms.is_some();
+        let primary = writer.primary_of(marker::NAME)?;
+        let (found, is_emptied) = (primary.watch_marker()?, is_own_cluster && !primary.has_keys()?);
+        self.marker.admit(
+            found.as_ref(),
+            start,
+            (has_keys && !is_emptied, self.options.replaces),
+        )?;
+        writer.flush(&mut self.marker, None).map(|()| has_keys)
+    }
+
+    /// Writes the base or round that has begun. The first `atomic_size` bytes wait for the rest.
+    fn write_keys(
+        &mut self,
+        (writer, feed): (&mut TargetWriter, &mut FeedConnection),
+        start: &RoundStart,
+        mut atomic_size: usize,
+        report: &mut TransferReport,
+    ) -> io::Result<RoundSummary> {
+        let is_base = atomic_size == 0;
+        writer.queue_libraries(&start.catalog.libraries);
+        let mut write = |key: KeyHeader, value: Option<RdbValue<'static>>| {
+            match value {
+                _ if key.database == 0 && key.name == marker::NAME => {}
+                Some(value) if is_base => {
+                    report.count_key(value.type_name());
+                    report.advance_unseen(1);
+                    writer.queue_value(key, value)?;
+                }
+                Some(value) => writer.queue_value(key, value)?,
+                None => writer.queue_deletion(key.database, &key.name)?,
+            }
+            if writer.waiting_size() > atomic_size.max(BATCH_SIZE) {
+                atomic_size = 0;
+                self.flush(writer, None, report)?;
+            }
+            Ok(())
+        };
+        feed.read_keys(&mut |_, _| Ok(()), Some(&mut write))
+    }
+
+    /// Runs the waiting requests, and fails at a key that the target rejects, unless it may be skipped.
+    fn flush(
+        &mut self,
+        writer: &mut TargetWriter,
+        complete_ms: Option<u64>,
+        report: &mut TransferReport,
+    ) -> io::Result<()> {
+        let mut has_flushed = false;
+        loop {
+            for ((database, name), why) in std::mem::take(&mut writer.rejected) {
+                let key = describe_key(database, &name);
+                if !report.skips_unsupported() {
+                    if has_flushed {
+                        writer.primary_of(marker::NAME)?.without_waiting(|primary| {
+                            writer::commit_step(primary, &mut self.marker, None)
+                        })?;
+                    }
+                    let advice = "--skip-unsupported leaves such keys out";
+                    return Err(io::Error::other(format!("{key} does not fit: {why}\n{advice}")));
+                }
+                if self.skipped.add(database, &name) {
+                    report.notice(&format!("skipping {key}: {why}"));
+                }
+            }
+            if has_flushed && writer.waiting_size() == 0 {
+                return Ok(());
+            }
+            writer.flush(&mut self.marker, complete_ms)?;
+            has_flushed = true;
+        }
+    }
+
+    /// Has the cluster check each key of the target, so that rounds delete those that it lacks.
+    fn delete_other_keys(
+        &mut self,
+        (writer, feed): (&mut TargetWriter, &mut FeedConnection),
+        report: &mut TransferReport,
+    ) -> io::Result<()> {
+        let addresses = Vec::from_iter(writer.primaries.iter().map(|it| it.shard.address.clone()));
+        let mut scan = TargetScan::new();
+        for address in addresses {
+            let (mut connection, mut failure) =
+                (self.server.connect(&address).map_err(as_retry)?, None);
+            let scanned = for_each_page(&mut connection, |_, database, names| {
+                let checked = self.check_keys((writer, feed), &mut scan, (database, names), report);
+                checked.map_err(|why| failure.insert(why).kind().into())
+            });
+            failure.map_or(scanned.map_err(as_retry), Err)?;
+        }
+        scan.recheck(feed)?;
+        self.flush(writer, None, report)
+    }
+
+    fn check_keys(
+        &mut self,
+        (writer, feed): (&mut TargetWriter, &mut FeedConnection),
+        scan: &mut TargetScan,
+        (database, names): (u64, &[Bytes]),
+        report: &mut TransferReport,
+    ) -> io::Result<()> {
+        if database != scan.database || scan.size >= RECHECK_SIZE {
+            scan.recheck(feed)?;
+            scan.database = database;
+        }
+        let has_database = Database::selectable().any(|it| u64::from(it.0) == database);
+        for name in names.iter().filter(|name| database != 0 || **name != marker::NAME) {
+            if has_database && name.len() <= KEY_SIZE_MAX {
+                scan.size += name.len() + 1;
+                scan.names.push(name.clone());
+            } else {
+                writer.queue_deletion(database, name)?;
+            }
+        }
+        scan.count += names.len() as u64;
+        report.show_status(|_| {
+            format!("looking for other keys: {} seen", counted(scan.count, "key"))
+        });
+        if scan.missing >= SCAN_DELETIONS_MAX || scan.round_at.elapsed() > SCAN_TIME_MAX {
+            match feed.begin_round() {
+                Ok(start) => {
+                    self.write_keys((writer, feed), &start, BATCH_SIZE, report)?;
+                    self.flush(writer, None, report).and_then(|()| feed.confirm())?;
+                }
+                // The names stay for the next one.
+                Err(why) if matches!(Setback::of(&why), Some(Setback::Unavailable(_))) => {}
+                Err(why) => return Err(why),
+            }
+            (scan.missing, scan.round_at) = (0, Instant::now());
+        }
+        Ok(())
+    }
+}
+
+/// The progress of a scan of the target.
+struct TargetScan {
+    /// The names that the cluster has yet to check, their database and their bytes.
+    names: Vec<Bytes>,
+    database: u64,
+    size: usize,
+    count: u64,
+    /// The keys that the next round deletes, and the end of the last round.
+    missing: u64,
+    round_at: Instant,
+}
+
+impl TargetScan {
+    fn new() -> TargetScan {
+        let round_at = Instant::now();
+        TargetScan { names: Vec::new(), database: 0, size: 0, count: 0, missing: 0, round_at }
+    }
+
+    fn recheck(&mut self, feed: &mut FeedConnection) -> io::Result<()> {
+        if !self.names.is_empty() {
+            self.missing += feed.recheck(self.database, &std::mem::take(&mut self.names))?;
+        }
+        self.size = 0;
+        Ok(())
+    }
+}
+
+impl FeedSink for ServerExport<'_> {
+    fn prepare(&mut self, report: &mut TransferReport) -> io::Result<()> {
+        let evicts = self.with_writer(|_, writer| {
+            writer.check_roles().map(|()| writer.primaries.iter().any(|it| it.evicts))
+        })?;
+        if evicts {
+            report.notice(
+                "warning: the target evicts keys when it is full, and no round notices that",
+            );
+        }
+        Ok(())
+    }
+
+    fn store_base(
+        &mut self,
+        feed: &mut FeedConnection,
+        start: RoundStart,
+        report: &mut TransferReport,
+    ) -> io::Result<()> {
+        report.libraries = start.catalog.libraries.len() as u64;
+        self.with_writer(|export, writer| {
+            let has_keys = export.claim(writer, &start)?;
+            export.write_keys((writer, feed), &start, 0, report)?;
+            export.flush(writer, None, report).and_then(|()| feed.confirm())?;
+            if has_keys { export.delete_other_keys((writer, feed), report) } else { Ok(()) }
+        })
+    }
+
+    fn store_round(
+        &mut self,
+        feed: &mut FeedConnection,
+        start: RoundStart,
+        report: &mut TransferReport,
+    ) -> io::Result<RoundSummary> {
+        self.with_writer(|export, writer| {
+            writer.check_roles()?;
+            let atomic_size = if writer.is_cluster() { BATCH_SIZE } else { TRANSACTION_SIZE_MAX };
+            let summary = export.write_keys((writer, feed), &start, atomic_size, report)?;
+            export.flush(writer, Some(start.catalog.time_ms), report)?;
+            export.complete_ms = Some(start.catalog.time_ms);
+            Ok(summary)
+        })
+    }
+}

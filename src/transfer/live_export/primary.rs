@@ -1,0 +1,274 @@
+//! One primary of an export's target: its connection, and the writes that wait for it.
+
+use std::io;
+
+use bytes::Bytes;
+
+use kvorum_net::resp_connection::{RespConnection, put_request};
+use kvorum_rdb::Dialect;
+use kvorum_resp::value::RespValue;
+
+use super::marker::{self, FoundMarker};
+use crate::connection::{Requester, info_value};
+use crate::feed::Setback;
+use crate::key_scan::libraries_of;
+use crate::source::{LiveServer, Shard, cluster_nodes};
+use crate::{parse_number, printable};
+
+/// The name of the connections that write.
+const CLIENT_NAME: &str = "kvorum-export";
+
+/// The default of `proto-max-bulk-len`.
+const ARGUMENT_SIZE_DEFAULT: usize = 512 << 20;
+
+/// The errors of a server that may take the same request later.
+const TEMPORARY_CODES: [&str; 11] = [
+    "LOADING",
+    "BUSY",
+    "OOM",
+    "READONLY",
+    "MISCONF",
+    "NOREPLICAS",
+    "MASTERDOWN",
+    "CLUSTERDOWN",
+    "TRYAGAIN",
+    "MOVED",
+    "ASK",
+];
+
+/// A key that the server has rejected, and the reason.
+pub(super) type RejectedKey = ((u64, Vec<u8>), String);
+
+pub(super) struct Primary {
+    pub(super) shard: Shard,
+    /// Its id and configuration epoch, in a Redis Cluster.
+    pub(super) identity: Option<(String, u64)>,
+    connection: RespConnection,
+    pub(super) dialect: Dialect,
+    pub(super) databases: u64,
+    pub(super) argument_size_max: usize,
+    /// Whether it deletes keys when it is full.
+    pub(super) evicts: bool,
+    /// The source texts of its function libraries, once the waiting requests have run.
+    pub(super) libraries: Vec<Vec<u8>>,
+    /// Encoded requests, and for each the key that it restores.
+    requests: Vec<u8>,
+    keys: Vec<Option<(u64, Vec<u8>)>>,
+    /// The database that they leave selected.
+    database: u64,
+}
+
+impl Primary {
+    /// Connects, and learns what the server takes.
+    pub(super) fn open(
+        server: &LiveServer,
+        shard: Shard,
+        identity: Option<(String, u64)>,
+    ) -> io::Result<Primary> {
+        let mut primary = Primary {
+            connection: server.connect(&shard.address).map_err(as_retry)?,
+            shard,
+            identity,
+            dialect: Dialect::Redis,
+            databases: 1,
+            argument_size_max: ARGUMENT_SIZE_DEFAULT,
+            evicts: false,
+            libraries: Vec::new(),
+            requests: Vec::new(),
+            keys: Vec::new(),
+            database: 0,
+        };
+        primary.learn_server()?;
+        if primary.identity.is_some() {
+            primary.kill_earlier_connections()?;
+        }
+        Ok(primary)
+    }
+
+    fn learn_server(&mut self) -> io::Result<()> {
+        let reply = self.call(&[b"INFO"])?;
+        let info = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default());
+        let field = |name| info_value(&info, name);
+        if field("kvorum_version").is_some() {
+            let advice = "to copy one cluster to another, use `kvorum backup` and `kvorum restore`";
+            return Err(self.error(&format!("this is a node of Kvorum, and not a Redis; {advice}")));
+        }
+        if field("role") == Some("slave") {
+            return Err(self.setback("it is a replica; name its primary"));
+        }
+        let major =
+            field("valkey_version").and_then(|it| it.split('.').next()?.parse::<u32>().ok());
+        self.dialect = if major >= Some(9) { Dialect::Valkey } else { Dialect::Redis };
+        self.evicts = field("maxmemory").is_some_and(|limit| limit != "0")
+            && field("maxmemory_policy") != Some("noeviction");
+        self.libraries = libraries_of(self.ask(&[b"FUNCTION", b"DUMP"])?)?;
+        let limit = self.ask(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?;
+        let limit = limit.as_items().and_then(|pair| parse_number(pair.get(1)?.as_bytes()?));
+        self.argument_size_max = limit.unwrap_or(ARGUMENT_SIZE_DEFAULT);
+        self.databases = self.connection.count_databases().map_err(as_retry)?;
+        // Only a Redis Cluster depends on the name.
+        self.ask(&[b"CLIENT", b"SETNAME", CLIENT_NAME.as_bytes()]).map(drop)
+    }
+
+    /// A late request of a lost connection could undo a newer round, and no WATCH covers all slots.
+    fn kill_earlier_connections(&mut self) -> io::Result<()> {
+        let RespValue::Integer(own) = self.call(&[b"CLIENT", b"ID"])? else { return Ok(()) };
+        let list = self.call(&[b"CLIENT", b"LIST", b"TYPE", b"normal"])?;
+        let (own, name) = (own.to_string(), format!("name={CLIENT_NAME}"));
+        for line in String::from_utf8_lossy(list.as_bytes().unwrap_or_default()).lines() {
+            let id = line.split(' ').find_map(|field| field.strip_prefix("id="));
+            if let Some(id) = id.filter(|id| *id != own && line.split(' ').any(|it| it == name)) {
+                self.call(&[b"CLIENT", b"KILL", b"ID", id.as_bytes()])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn error(&self, why: &str) -> io::Error {
+        io::Error::other(format!("target {}: {why}", self.shard.address))
+    }
+
+    fn setback(&self, why: &str) -> io::Error {
+        Setback::Retry(self.error(why).to_string()).into()
+    }
+
+    /// The next reply. An error reply is returned, unless it is temporary.
+    fn receive(&mut self) -> io::Result<RespValue> {
+        let reply = self.connection.receive().map_err(|why| self.setback(&why.to_string()))?;
+        self.check_temporary(reply)
+    }
+
+    fn check_temporary(&self, reply: RespValue) -> io::Result<RespValue> {
+        let RespValue::Error(text) = &reply else { return Ok(reply) };
+        let line = printable(text);
+        let cause = line.split_once("because of: ").map_or(&line[..], |(_, cause)| cause);
+        let code = cause.split(' ').next().unwrap_or_default().trim_start_matches('-');
+        if TEMPORARY_CODES.contains(&code) { Err(self.setback(cause)) } else { Ok(reply) }
+    }
+
+    fn ask(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
+        self.connection.send(args);
+        self.receive()
+    }
+
+    fn successful(&self, reply: RespValue) -> io::Result<RespValue> {
+        match reply {
+            RespValue::Error(text) => Err(self.error(&printable(&text))),
+            reply => Ok(reply),
+        }
+    }
+
+    fn call(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
+        self.ask(args).and_then(|reply| self.successful(reply))
+    }
+
+    pub(super) fn has_keys(&mut self) -> io::Result<bool> {
+        let reply = self.call(&[b"INFO", b"keyspace"])?;
+        Ok(String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).contains("keys="))
+    }
+
+    /// Fails if it is no longer what the Redis Cluster had it for.
+    pub(super) fn check_role(&mut self) -> io::Result<()> {
+        let Some(identity) = &self.identity else { return Ok(()) };
+        let nodes = cluster_nodes(&mut self.connection, &self.shard.address).map_err(as_retry)?;
+        match nodes.into_iter().find(|node| node.is_myself) {
+            Some(own) if own.open_slot.is_some() => Err(self.setback("a slot is moving")),
+            Some(own)
+                if (&own.id, own.epoch) == (&identity.0, identity.1) && own.shard == self.shard =>
+            {
+                Ok(())
+            }
+            _ => Err(self.setback("its slots or its role have changed")),
+        }
+    }
+
+    /// Reads the marker, and makes the next [`Self::commit`] depend on it.
+    pub(super) fn watch_marker(&mut self) -> io::Result<Option<FoundMarker>> {
+        self.connection.send(&[b"WATCH", marker::NAME]);
+        self.connection.send(&[b"HGETALL", marker::NAME]);
+        self.receive().and_then(|reply| self.successful(reply))?;
+        let reply = self.receive().and_then(|reply| self.successful(reply))?;
+        Ok(FoundMarker::parse(&reply))
+    }
+
+    /// The bytes of the waiting requests.
+    pub(super) fn waiting_size(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Adds a request in `database`. `restored` names the key if it writes a value.
+    pub(super) fn queue(&mut self, database: u64, args: &[&[u8]], restored: Option<&[u8]>) {
+        self.select(database);
+        put_request(&mut self.requests, args);
+        self.keys.push(restored.map(|name| (database, name.to_vec())));
+    }
+
+    fn select(&mut self, database: u64) {
+        if std::mem::replace(&mut self.database, database) != database {
+            put_request(&mut self.requests, &[b"SELECT", database.to_string().as_bytes()]);
+            self.keys.push(None);
+        }
+    }
+
+    /// Sends the waiting requests as they are. [`Self::receive_each`] must follow.
+    pub(super) fn send_each(&mut self) -> io::Result<()> {
+        self.select(0);
+        self.connection.send_encoded(&std::mem::take(&mut self.requests));
+        self.connection.flush().map_err(|why| self.setback(&why.to_string()))
+    }
+
+    pub(super) fn receive_each(&mut self) -> io::Result<Vec<RejectedKey>> {
+        let replies = (0..self.keys.len()).map(|_| self.receive()).collect::<io::Result<_>>()?;
+        self.rejected_keys(replies)
+    }
+
+    /// Runs the waiting requests and then `last`, which is encoded, as one transaction.
+    pub(super) fn commit(&mut self, last: &[u8]) -> io::Result<Vec<RejectedKey>> {
+        self.select(0);
+        self.keys.push(None);
+        self.connection.send(&[b"MULTI"]);
+        self.connection.send_encoded(&std::mem::take(&mut self.requests));
+        self.connection.send_encoded(last);
+        self.connection.send(&[b"EXEC"]);
+        for _ in 0..=self.keys.len() {
+            self.receive().and_then(|reply| self.successful(reply))?;
+        }
+        match self.receive().and_then(|reply| self.successful(reply))? {
+            RespValue::Array(replies) => self.rejected_keys(replies),
+            _ => Err(self.setback("another client has written the marker")),
+        }
+    }
+
+    /// Sets the waiting requests aside while `act` runs.
+    pub(super) fn without_waiting<T>(&mut self, act: impl FnOnce(&mut Primary) -> T) -> T {
+        use std::mem::take;
+        let waiting = (take(&mut self.requests), take(&mut self.keys), take(&mut self.database));
+        let done = act(self);
+        (self.requests, self.keys, self.database) = waiting;
+        done
+    }
+
+    fn rejected_keys(&mut self, replies: Vec<RespValue>) -> io::Result<Vec<RejectedKey>> {
+        let is_bad_value =
+            |text: &Bytes| text.starts_with(b"ERR") && !text.starts_with(b"ERR unknown");
+        let mut rejected = Vec::new();
+        for (key, reply) in std::mem::take(&mut self.keys).into_iter().zip(replies) {
+            match (key, self.check_temporary(reply)?) {
+                (Some(key), RespValue::Error(text)) if is_bad_value(&text) => {
+                    rejected.push((key, printable(&text)));
+                }
+                (_, reply) => drop(self.successful(reply)?),
+            }
+        }
+        Ok(rejected)
+    }
+}
+
+/// The failure of a connection, which only a wrong login makes final.
+pub(super) fn as_retry(why: io::Error) -> io::Error {
+    match why.kind() {
+        _ if Setback::of(&why).is_some() => why,
+        io::ErrorKind::PermissionDenied => why,
+        _ => Setback::Retry(why.to_string()).into(),
+    }
+}

@@ -1,0 +1,154 @@
+//! Writes keys and the marker to all primaries of an export's target.
+//!
+//! A single server gets each batch in one transaction with the marker. A Redis Cluster has no
+//! transaction across slots, so there the marker is written before and after the batch.
+
+use std::io;
+
+use kvorum_rdb::encode::{clamp_field_deadlines, drop_active_times};
+use kvorum_rdb::file::KeyHeader;
+use kvorum_rdb::value::RdbValue;
+use kvorum_rdb::{Dialect, payload};
+
+use super::marker::{self, ExportMarker};
+use super::primary::{Primary, RejectedKey, as_retry};
+use crate::feed::Setback;
+use crate::key_scan::drop_repeated_entries;
+use crate::source::LiveServer;
+
+/// The connections to a target. After an error it must be dropped.
+pub(super) struct TargetWriter {
+    pub(super) primaries: Vec<Primary>,
+    /// The keys that the target cannot hold. Their deletions are waiting.
+    pub(super) rejected: Vec<RejectedKey>,
+    /// Whether the target's marker is known to say `applying`.
+    is_applying: bool,
+}
+
+impl TargetWriter {
+    pub(super) fn open(server: &LiveServer) -> io::Result<TargetWriter> {
+        let nodes = server.cluster_primaries().map_err(as_retry)?;
+        let identity_of = |address: &_| {
+            let node = nodes.iter().find(|node| node.shard.address == *address);
+            node.map(|node| (node.id.clone(), node.epoch))
+        };
+        let open = |shard: crate::source::Shard| {
+            let identity = identity_of(&shard.address);
+            Primary::open(server, shard, identity)
+        };
+        let primaries =
+            server.shards_of(&nodes).into_iter().map(open).collect::<io::Result<_>>()?;
+        let mut writer = TargetWriter { primaries, rejected: Vec::new(), is_applying: false };
+        writer.check_roles().map(|()| writer)
+    }
+
+    pub(super) fn is_cluster(&self) -> bool {
+        self.primaries[0].identity.is_some()
+    }
+
+    pub(super) fn check_roles(&mut self) -> io::Result<()> {
+        self.primaries.iter_mut().try_for_each(Primary::check_role)
+    }
+
+    pub(super) fn primary_of(&mut self, name: &[u8]) -> io::Result<&mut Primary> {
+        let owner = self.primaries.iter_mut().find(|primary| primary.shard.slots.has_key(name));
+        Ok(owner.ok_or_else(|| Setback::Retry("a slot of the target has no primary".into()))?)
+    }
+
+    pub(super) fn waiting_size(&self) -> usize {
+        self.primaries.iter().map(Primary::waiting_size).sum()
+    }
+
+    pub(super) fn queue_libraries(&mut self, texts: &[Vec<u8>]) {
+        for primary in self.primaries.iter_mut().filter(|primary| primary.libraries != texts) {
+            let dump = payload::encode_libraries(texts.iter().map(Vec::as_slice));
+            primary.queue(0, &[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"], None);
+            primary.libraries = texts.to_vec();
+        }
+    }
+
+    pub(super) fn queue_deletion(&mut self, database: u64, name: &[u8]) -> io::Result<()> {
+        let primary = self.primary_of(name)?;
+        if database < primary.databases && name.len() <= primary.argument_size_max {
+            primary.queue(database, &[b"UNLINK", name], None);
+        }
+        Ok(())
+    }
+
+    pub(super) fn queue_value(
+        &mut self,
+        key: KeyHeader,
+        mut value: RdbValue<'_>,
+    ) -> io::Result<()> {
+        let primary = self.primary_of(&key.name)?;
+        drop_repeated_entries(&mut value);
+        clamp_field_deadlines(&mut value);
+        if primary.dialect == Dialect::Redis {
+            drop_active_times(&mut value);
+        }
+        let dump = payload::encode(&value, primary.dialect);
+        let misfit = if key.database >= primary.databases {
+            format!("the target has {} database(s)", primary.databases)
+        } else if dump.len() > primary.argument_size_max {
+            format!("its {} bytes exceed the target's proto-max-bulk-len", dump.len())
+        } else {
+            // 0 would mean no deadline.
+            let at = key.expire_at.map_or(0, |at| at.clamp(1, i64::MAX as u64)).to_string();
+            let args = [b"RESTORE", &key.name[..], at.as_bytes(), &dump, b"REPLACE", b"ABSTTL"];
+            primary.queue(key.database, &args, Some(&key.name));
+            return Ok(());
+        };
+        self.reject(((key.database, key.name), misfit))
+    }
+
+    /// An older value must not stand in for one that was rejected.
+    fn reject(&mut self, key: RejectedKey) -> io::Result<()> {
+        let ((database, name), _) = &key;
+        self.queue_deletion(*database, name).map(|()| self.rejected.push(key))
+    }
+
+    /// Runs the waiting requests. With `complete_ms`, the target then equals the round of that time.
+    pub(super) fn flush(
+        &mut self,
+        marker: &mut ExportMarker,
+        complete_ms: Option<u64>,
+    ) -> io::Result<()> {
+        let mut rejected = Vec::new();
+        if self.is_cluster() && self.waiting_size() > 0 {
+            if !self.is_applying {
+                self.primary_of(marker::NAME)?
+                    .without_waiting(|it| commit_step(it, marker, None))?;
+            }
+            self.primaries.iter_mut().try_for_each(Primary::send_each)?;
+            for primary in &mut self.primaries {
+                rejected.extend(primary.receive_each()?);
+            }
+        }
+        let complete_ms = complete_ms.filter(|_| rejected.is_empty());
+        rejected.extend(commit_step(self.primary_of(marker::NAME)?, marker, complete_ms)?);
+        self.is_applying = complete_ms.is_none();
+        let why = |reply| format!("the target replies \"{reply}\"; it may lack field TTLs or JSON");
+        rejected.into_iter().try_for_each(|(key, reply)| self.reject((key, why(reply))))
+    }
+
+    /// Removes the marker, so that the target is no longer this export's.
+    pub(super) fn remove_marker(&mut self, marker: &ExportMarker) -> io::Result<()> {
+        let primary = self.primary_of(marker::NAME)?;
+        marker.check(primary.watch_marker()?.as_ref())?;
+        let mut request = Vec::new();
+        kvorum_net::resp_connection::put_request(&mut request, &[b"UNLINK", marker::NAME]);
+        primary.commit(&request).map(drop)
+    }
+}
+
+/// Runs the waiting requests of the marker's primary together with the marker's next step.
+pub(super) fn commit_step(
+    primary: &mut Primary,
+    marker: &mut ExportMarker,
+    complete_ms: Option<u64>,
+) -> io::Result<Vec<RejectedKey>> {
+    marker.check(primary.watch_marker()?.as_ref())?;
+    let mut step = Vec::new();
+    marker.put_step(complete_ms, &mut step);
+    primary.commit(&step).inspect(|_| marker.on_stored())
+}
