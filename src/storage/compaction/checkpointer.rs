@@ -48,8 +48,9 @@ const BURST_TIME: Threshold<Duration> =
     Threshold { product: Duration::from_secs(10), tests: Duration::ZERO };
 const BURST_INTERVALS: u64 = 4;
 
-/// Reading a page takes as long as replaying so many bytes.
-const PAGE_READ_COST: u64 = 192;
+/// Reading a page counts as replaying so many bytes. From the page cache it takes a fifth of that
+/// time, and from an SSD, as after a power cut, about four times as long.
+const PAGE_READ_COST: Threshold<u64> = Threshold { product: 1_024, tests: 192 };
 
 /// Neither page reads nor a stop cause one before the log has grown by this part of an interval.
 const GROWTH_MIN_DIVISOR: u64 = 8;
@@ -125,7 +126,7 @@ impl Checkpointer {
         };
         let (bytes, reads) =
             (self.log_growth() - self.last_growth, pages.reads() - self.last_reads);
-        let is_due = bytes + reads * PAGE_READ_COST >= interval && self.has_tail()
+        let is_due = bytes + reads * PAGE_READ_COST.get() >= interval && self.has_tail()
             || match pages.may_have_checkpoint() {
                 true => pages.checkpoint_bytes() >= self.interval().max(retained_max),
                 false => self.is_log_long(),
