@@ -13,7 +13,7 @@ use kvorum_transfer::feed::FollowerKind;
 use kvorum_transfer::feed::follower::{FeedSink, Follower};
 use kvorum_transfer::report::TransferReport;
 
-use super::backup_directory::{backup_names, is_backup_name, is_followed, new_backup_name};
+use super::backup_directory::BackupNames;
 use super::client::node_args;
 use super::confirmation::{prompt, yes_arg};
 use super::continuous_backup::ContinuousBackup;
@@ -117,7 +117,7 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     if !is_dir && (keep.is_some() || given.as_os_str().as_encoded_bytes().ends_with(b"/")) {
         return Err(io::Error::other(format!("{} is not a directory", given.display())));
     }
-    let name = new_backup_name();
+    let name = BackupNames::SINGLE.current();
     let path = if is_dir { given.join(&name) } else { given.clone() };
     // After an accident, `backup` is easily typed for `restore`.
     let question = format!("Replace {} by a new backup?", path.display());
@@ -127,7 +127,7 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     let cluster = discover_cluster(flags, "kvorum-backup")?;
     if is_dir {
         // First, because the volume may have room for only one more backup.
-        remove_leftovers(given, |name| str::from_utf8(name).is_ok_and(is_backup_name));
+        remove_leftovers(given, |name| BackupNames::SINGLE.contains(name));
     }
     let mut node = write_to(&path, |out| back_up_with_retries(&cluster, out, report))
         .map_err(|why| io::Error::new(why.kind(), format!("{why}\nNo backup was made.")))?;
@@ -145,10 +145,10 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     removed.map_err(|why| about("the backup was made, but old ones cannot be removed", why))
 }
 
-/// Removes the backups before `newest` beyond `keep` in all. Those of `--follow` do not count.
+/// Removes the backups before `newest` beyond `keep` in all.
 fn remove_old(dir: &Path, newest: &str, keep: usize) -> io::Result<()> {
-    let names = backup_names(dir)?;
-    let older = names.iter().rev().filter(|name| name.as_str() < newest && !is_followed(dir, name));
+    let names = BackupNames::SINGLE.list(dir)?;
+    let older = names.iter().rev().filter(|name| name.as_str() < newest);
     older
         .skip(keep - 1)
         .try_for_each(|name| fs::remove_file(dir.join(name)).map_err(|why| about(name, why)))
@@ -166,6 +166,7 @@ mod tests {
             name(3, ""),
             name(4, ""),
             name(5, ".9.partial"),
+            "kvorum-20261201T040000Z-base.backup".into(),
             "kvorum-before-the-moves.backup".into(),
         ];
         let dir = tempfile::tempdir().unwrap();

@@ -22,7 +22,7 @@ use kvorum_transfer::feed::connection::{FeedConnection, RoundStart, RoundSummary
 use kvorum_transfer::feed::follower::FeedSink;
 use kvorum_transfer::report::TransferReport;
 
-use super::backup_directory::{backup_names, day_of, is_backup_name, is_followed, new_backup_name};
+use super::backup_directory::{BackupNames, day_of};
 use super::output_file::{remove_leftovers, write_to};
 
 /// A restore reads a base and its changes, so neither may grow without bound.
@@ -69,8 +69,9 @@ impl<'a> ContinuousBackup<'a> {
     /// A name has whole seconds, and no file may be replaced.
     fn unused_name(&self) -> String {
         loop {
-            let name = new_backup_name();
-            if !self.dir.join(&name).exists() && !is_followed(self.dir, &name) {
+            let name = BackupNames::BASES.current();
+            let path = self.dir.join(&name);
+            if !path.exists() && !path.with_extension(CHANGES_EXTENSION).exists() {
                 return name;
             }
             thread::sleep(Duration::from_millis(100));
@@ -87,7 +88,7 @@ impl FeedSink for ContinuousBackup<'_> {
     ) -> io::Result<()> {
         self.changes = None;
         BackupHistory::read(self.dir)?.check_cluster(start.cluster())?;
-        remove_leftovers(self.dir, |name| str::from_utf8(name).is_ok_and(is_backup_name));
+        remove_leftovers(self.dir, |name| BackupNames::BASES.contains(name));
         let (name, began_at) = (self.unused_name(), Instant::now());
         let base = self.dir.join(&name);
         let path = base.with_extension(CHANGES_EXTENSION);
@@ -143,15 +144,17 @@ impl FeedSink for ContinuousBackup<'_> {
 /// Removes the pairs of files that are not needed to restore the day of `newest`, or the `days` before
 /// it that have a base. So neither a long stop nor a wrong clock makes all of them old.
 fn remove_old(dir: &Path, newest: &str, days: usize) -> io::Result<()> {
-    let mut names = backup_names(dir)?;
-    names.retain(|name| name.as_str() <= newest && is_followed(dir, name));
+    let mut names = BackupNames::BASES.list(dir)?;
+    names.retain(|name| name.as_str() <= newest);
     let all_days = BTreeSet::from_iter(names.iter().map(|name| day_of(name)));
     let Some(&first_day) = all_days.iter().nth_back(days) else { return Ok(()) };
     // The last of these has the beginning of that day.
     for name in names.iter().rev().filter(|name| day_of(name) < first_day).skip(1) {
         let base = dir.join(name);
-        fs::remove_file(&base).map_err(|why| about(name, why))?;
-        fs::remove_file(base.with_extension(CHANGES_EXTENSION)).map_err(|why| about(name, why))?;
+        // In this order, a crash leaves a backup that the next call finds.
+        for path in [base.with_extension(CHANGES_EXTENSION), base].iter().filter(|it| it.exists()) {
+            fs::remove_file(path).map_err(|why| about(path.display(), why))?;
+        }
     }
     Ok(())
 }
@@ -163,17 +166,16 @@ mod tests {
     #[test]
     fn only_pairs_from_before_the_kept_days_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let name = |time: &str| format!("kvorum-{time}0000Z.backup");
-        let (old, single) = (["20260101T04", "20260102T04"], "20250101T04");
+        let name = |time: &str| format!("kvorum-{time}0000Z-base.backup");
+        let (old, single) = (["20260101T04", "20260102T04"], "kvorum-20250101T040000Z.backup");
         let kept = ["20260102T09", "20260105T01", "20260105T02", "20270301T04", "20280101T04"];
         for base in old.iter().chain(&kept).map(|time| dir.path().join(name(time))) {
             fs::write(base.with_extension(CHANGES_EXTENSION), "").unwrap();
             fs::write(base, "").unwrap();
         }
-        fs::write(dir.path().join(name(single)), "").unwrap();
+        fs::write(dir.path().join(single), "").unwrap();
         remove_old(dir.path(), &name("20270301T04"), 1).unwrap();
-        let expected = Vec::from_iter([single].iter().chain(&kept).map(|time| name(time)));
-        assert_eq!(backup_names(dir.path()).unwrap(), expected);
+        assert_eq!(BackupNames::BASES.list(dir.path()).unwrap(), kept.map(name));
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 2 * kept.len() + 1);
     }
 }

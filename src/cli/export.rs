@@ -17,6 +17,7 @@ use kvorum_transfer::source::LiveServer;
 use super::EXIT_USAGE;
 use super::client::node_args;
 use super::client_tls::connector_from_flags;
+use super::confirmation::{prompt, yes_arg};
 use super::output_file::write_to;
 use super::progress::{ConsoleProgress, discover_cluster};
 use super::stop_signals::stop_on_signal;
@@ -65,6 +66,7 @@ pub(super) fn export_command() -> Command {
             }),
         )
         .arg(every_arg("1s"))
+        .arg(yes_arg())
         .args(node_args("The host of any node"))
         .args(TARGET_TLS_FLAGS.map(|(name, value, help)| {
             Arg::new(name).long(name).value_name(value).help(help).help_heading("TLS of the target")
@@ -102,6 +104,7 @@ pub(super) fn run_export(flags: &ArgMatches) -> ExitCode {
 fn export_server(server: &LiveServer, flags: &ArgMatches) -> io::Result<()> {
     let display = Box::new(ConsoleProgress::new());
     let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
+    report.confirm = prompt(flags);
     let interval = flags.get_one("every").copied().filter(|_| flags.get_flag("follow"));
     let options = ExportOptions { replaces: flags.get_flag("replace"), interval };
     let stop = stop_on_signal("cutting over")?;

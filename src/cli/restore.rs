@@ -119,6 +119,30 @@ fn command_line(
     line
 }
 
+/// The moment that `path` has up to `until_ms`, and its base. Asks first if that is in doubt.
+fn find_moment(
+    path: &Path,
+    until_ms: Option<u64>,
+    flags: &ArgMatches,
+    report: &mut TransferReport,
+) -> io::Result<(PathBuf, Moment)> {
+    let mut warnings = Vec::new();
+    let (base, moment) = BackupHistory::read(path)?.find(until_ms, &mut warnings)?;
+    let found =
+        format!("the keys are as of {}, from {}", format_time(moment.time_ms()), base.display());
+    if flags.get_flag("check") {
+        warnings.iter().for_each(|warning| report.remark(format!("warning: {warning}")));
+    } else if !warnings.is_empty() {
+        report.notice(&found);
+        warn_and_confirm(flags, &warnings)?;
+    }
+    report.remark(found);
+    if moment.is_cut {
+        report.remark("the changes end with an incomplete round, which is ignored");
+    }
+    Ok((base, moment))
+}
+
 /// Returns the summary.
 fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<String> {
     let path: &PathBuf = flags.get_one("file").expect("it is required");
@@ -136,8 +160,8 @@ fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<String
     } else if until_ms.is_some() && !is_history && (is_stdin || path.exists() && !path.is_file()) {
         return Err(io::Error::other("--until needs a directory or a file, and not a pipe"));
     }
-    let found = (is_history || until_ms.is_some())
-        .then(|| BackupHistory::read(path)?.find(until_ms, report));
+    let found =
+        (is_history || until_ms.is_some()).then(|| find_moment(path, until_ms, flags, report));
     let (base, moment) = found.transpose()?.unzip();
     let (base, moment) = (base.as_ref().unwrap_or(path), moment.as_ref());
     if moment.is_none() && path.with_extension(CHANGES_EXTENSION).exists() {

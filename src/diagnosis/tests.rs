@@ -273,6 +273,16 @@ fn fewer_members_than_n_are_a_warning_once_there_were_peers() {
 }
 
 #[test]
+fn follower_is_late_only_if_no_member_knows_a_recent_round() {
+    let mut facts = three();
+    report(&mut facts, 1).round_ages_s = [Some(3_000), Some(601)];
+    assert_eq!(kinds(&facts), [ProblemKind::FollowerBehind; 2]);
+    report(&mut facts, 2).round_ages_s = [Some(5), None];
+    let summaries = Vec::from_iter(diagnose(&facts).into_iter().map(|it| it.summary));
+    assert_eq!(summaries, ["`kvorum export --follow` has stored no round for 10 minutes."]);
+}
+
+#[test]
 fn unsafe_settings_name_their_members() {
     let mut facts = three();
     (report(&mut facts, 1).is_client_port_open, report(&mut facts, 3).is_client_port_open) =

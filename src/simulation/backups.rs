@@ -15,14 +15,14 @@ use kvorum_transfer::backup::fixtures::strings_in;
 const WITHIN: Duration = Duration::from_secs(60);
 const ACCOUNTS: u64 = 60;
 
-fn call(client: &mut Client, words: &str) -> Result<Value, String> {
+pub(super) fn call(client: &mut Client, words: &str) -> Result<Value, String> {
     match client.run(words).map_err(|why| why.to_string())? {
         Value::Error(text) => Err(text),
         reply => Ok(reply),
     }
 }
 
-fn connect(cluster: &Cluster, node: usize) -> Client {
+pub(super) fn connect(cluster: &Cluster, node: usize) -> Client {
     Client::connect_within(cluster.address(node), WITHIN).expect("the node is up")
 }
 
@@ -39,7 +39,7 @@ fn read_rest(client: &mut Client) -> Result<BTreeMap<String, String>, String> {
     }
 }
 
-fn back_up(cluster: &Cluster, node: usize) -> BTreeMap<String, String> {
+pub(super) fn back_up(cluster: &Cluster, node: usize) -> BTreeMap<String, String> {
     until("a backup succeeds", WITHIN, || {
         let mut client = connect(cluster, node);
         call(&mut client, "KV.BACKUP START")?;
@@ -56,7 +56,8 @@ fn write_through(cluster: &Cluster, node: usize, keys: impl Iterator<Item = Stri
 
 /// Each round fails or brings back a node, and begins a backup at once.
 fn check_backups_while_nodes_fail(options: Options) {
-    let mut cluster = Cluster::with(options.together().args("--uncertain-closes no --vnodes 16"));
+    let mut cluster =
+        Cluster::with(options.together().more_args("--uncertain-closes no --vnodes 16"));
     cluster.await_settled();
     until("the cluster serves", WITHIN, || call(&mut connect(&cluster, 1), "DEL none"));
     let bank = Bank::open(&mut cluster.client(1), ACCOUNTS).by_increments();

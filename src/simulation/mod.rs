@@ -18,6 +18,7 @@ mod backups;
 mod checkers;
 mod commands;
 mod deadlines;
+mod feeds;
 #[path = "../../tests/blackbox/harness/mod.rs"]
 #[allow(dead_code, reason = "the fault test uses more of it")]
 pub(crate) mod harness;

@@ -113,7 +113,7 @@ impl ProgressDisplay for NoDisplay {
     fn notice(&mut self, _: &str) {}
 }
 
-fn new_report() -> TransferReport {
+pub(super) fn new_report() -> TransferReport {
     TransferReport::new(Box::new(NoDisplay), false)
 }
 
@@ -129,7 +129,7 @@ fn run(cluster: &Cluster, node: usize, words: &str) -> Value {
     until(words, WITHIN, || call(cluster, node, words))
 }
 
-fn discover(cluster: &Cluster, node: usize) -> TargetCluster {
+pub(super) fn discover(cluster: &Cluster, node: usize) -> TargetCluster {
     let at = cluster.address(node);
     let address = ServerAddress { host: at.ip().to_string(), port: at.port() };
     let mut target = until("the tool connects", WITHIN, || {

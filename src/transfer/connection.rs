@@ -44,7 +44,7 @@ impl fmt::Display for ServerAddress {
 }
 
 /// What a connection needs besides an address. It is not `Debug`, because it holds a password.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Credentials {
     /// The ACL user, if not the default one.
     pub user: Option<Vec<u8>>,

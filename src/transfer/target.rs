@@ -18,6 +18,7 @@ use super::connection::{
     Credentials, HANDSHAKE_TIMEOUT, Requester, ServerAddress, TLS_REQUIRED, is_temporary,
     is_uncertain, open_connection, set_write_deadline, successful, tls_required,
 };
+use super::feed::watched_connection::WatchedConnection;
 use super::key_scan::call_patiently;
 use super::report::{TransferReport, counted};
 use super::source::{ClusterNode, cluster_nodes};
@@ -157,10 +158,12 @@ impl TargetCluster {
     }
 
     /// Connects to any member, and learns of those that have joined since.
-    pub(super) fn connect_and_learn_members(&mut self) -> io::Result<RespConnection> {
+    pub(super) fn connect_to_follow(&mut self) -> io::Result<WatchedConnection> {
         let mut connection = self.connect()?;
         let (_, asked) = self.members[self.preferred.get()].clone();
-        self.learn_nodes(&mut connection, &asked).map(|()| connection)
+        self.learn_nodes(&mut connection, &asked)?;
+        let (members, credentials) = (self.members.clone(), self.credentials.clone());
+        Ok(WatchedConnection { connection, members, credentials })
     }
 
     /// The members' states and slots, as a text that changes with them.

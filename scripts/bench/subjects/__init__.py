@@ -12,6 +12,7 @@ from bench.subjects import (
     documents,
     etcd,
     failover,
+    followers,
     healing,
     holds,
     keys,
@@ -94,5 +95,7 @@ SUBJECTS = {
     "tail": Subject(log.tail, "valkey storage_load"),
     "scrub": Subject(log.scrub, "storage_load"),
     "restart": Subject(restart.restart, "redis storage_load", hidden_in_docs=["CPU seconds"]),
+    "followers": Subject(followers.programs, "valkey replay_load"),
+    "follower-tools": Subject(followers.tools, "valkey"),
     "import": Subject(restart.import_rdb, "redis"),
 }

@@ -46,6 +46,8 @@ pub struct Feed {
     begun: u64,
     confirmed: Option<u64>,
     recorded_at: Option<Instant>,
+    /// The requests that tell the members of the last round.
+    announcements: Vec<Task<Result<Vec<u8>, String>>>,
 }
 
 impl Feed {
@@ -68,8 +70,18 @@ impl Feed {
         }
         let sources = plan.sources.clone();
         let keepalive = backups.keep_alive(id, sources.keys().copied().collect());
-        let (begun, confirmed, recorded_at) = (0, None, None);
-        let feed = Feed { backups, id, kind, sources, keepalive, begun, confirmed, recorded_at };
+        let (begun, confirmed, recorded_at, announcements) = Default::default();
+        let feed = Feed {
+            backups,
+            id,
+            kind,
+            sources,
+            keepalive,
+            begun,
+            confirmed,
+            recorded_at,
+            announcements,
+        };
         let request = |vnodes| BackupRequest::Follow { id, vnodes };
         let (backups, purpose) = (feed.backups.clone(), RunPurpose::Base);
         let base = BackupRun::begin(backups, plan, (id, asked_at), purpose, &request).await?;
@@ -105,6 +117,7 @@ impl Feed {
     pub fn confirm(&mut self, run: &BackupRun) -> Result<(), String> {
         run.check_read()?;
         self.confirmed = Some(self.begun);
+        self.announcements.clear();
         self.announce(BackupRequest::Followed(self.kind, run.began_at));
         let is_due = self.recorded_at.is_none_or(|at| at.elapsed() >= RECORD_INTERVAL);
         if self.kind == FollowerKind::Backup && is_due {
@@ -131,15 +144,19 @@ impl Feed {
     }
 
     /// Ends the feed, and tells the members that no more rounds are due.
-    pub async fn stop(self) {
+    pub async fn stop(mut self) {
+        // Or one could arrive later.
+        for announcement in std::mem::take(&mut self.announcements) {
+            drop(announcement.await);
+        }
         let request = |member| (member, BackupRequest::Followed(self.kind, UnixMs(0)));
         self.backups.ask_each(self.backups.reachable_members().into_iter().map(request)).await;
     }
 
     /// Tells the reachable members, without waiting for a slow one.
-    fn announce(&self, request: BackupRequest) {
+    fn announce(&mut self, request: BackupRequest) {
         for member in self.backups.reachable_members() {
-            drop(self.backups.spawn_request(member, request.clone()));
+            self.announcements.push(self.backups.spawn_request(member, request.clone()));
         }
     }
 }

@@ -42,7 +42,8 @@ pub(super) enum BackupRequest {
     Rank(Vec<VnodeId>),
     /// The reply is the values in the member's copy of this hash.
     Values(CatalogKey),
-    /// As `Begin`, and collect the names of the keys that change from now on.
+    /// As `Begin`, and collect the names of the keys that change from now on. The reply also
+    /// says whether the member has accepted a loss of keys.
     Follow {
         id: u64,
         vnodes: Vec<VnodeId>,

@@ -51,6 +51,8 @@ pub struct BackupRun {
     pub(super) has_unfinished_import: bool,
     /// About how many keys there are.
     pub keys: u64,
+    /// The sources of a base that have accepted a loss of keys.
+    pub damaged: Vec<NodeId>,
     /// Why acknowledged writes may be missing.
     pub warnings: BTreeSet<String>,
     /// The function libraries, for a stale backup: FUNCTION DUMP may need a majority.
@@ -106,6 +108,7 @@ impl BackupRun {
             sources: sources.into(),
             has_unfinished_import: false,
             keys: 0,
+            damaged: Vec::new(),
             warnings,
             libraries: None,
         };
@@ -118,8 +121,11 @@ impl BackupRun {
             false => run.backups.executor.with_shards_locked(asked_at, begun).await?,
         };
         run.taken_at = clock::now();
-        for (source, keys) in begun {
-            let keys = Cursor::new(&keys?).varint().unwrap_or(0);
+        for (source, reply) in begun {
+            let reply = reply?;
+            let mut at = Cursor::new(&reply);
+            let keys = at.varint().unwrap_or(0);
+            run.damaged.extend((at.u8() == Ok(1)).then_some(source));
             run.keys = run.keys.saturating_add(keys);
             run.sources.retain(|&it| it != source || keys > 0 || purpose != RunPurpose::Round);
         }

@@ -95,6 +95,7 @@ impl Backups {
             BackupRequest::Values(key) => reply = self.read_hash(key).await?,
             BackupRequest::Follow { id, vnodes } => {
                 reply.put_varint(self.begin_feed(id, vnodes).await?);
+                reply.put_u8(self.repair.has_accepted_loss.load(Ordering::Relaxed).into());
             }
             BackupRequest::Round { id, number, confirmed } => {
                 reply.put_varint(self.begin_round(id, (number, confirmed)).await?);

@@ -30,6 +30,7 @@ impl RepairService {
             if !is_only_replica {
                 warn!(vnode = vnode.0, "records are lost: restoring the vnode from its replicas");
             } else if self.accept_damage {
+                self.has_accepted_loss.store(true, Ordering::Relaxed);
                 warn!(
                     vnode = vnode.0,
                     "records are permanently lost; serving the vnode anyway because of \

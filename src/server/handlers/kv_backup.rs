@@ -159,6 +159,7 @@ fn describe(node: &Node, run: &BackupRun) -> RespValue {
         ("keys", integer(run.keys)),
         ("warnings", RespValue::array(run.warnings.iter().cloned().map(RespValue::bulk))),
         ("libraries", run.libraries.clone().map_or(RespValue::Null, words)),
+        ("damaged", words(run.damaged.iter().map(|node| node.to_string().into_bytes()).collect())),
         ("time", integer(run.taken_at.0)),
         ("history", RespValue::array(node.backups.history_ids().into_iter().map(id_text))),
     ])

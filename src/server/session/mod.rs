@@ -670,6 +670,7 @@ impl Session {
         let waits = self.blocked.is_some()
             || self.subscriptions.is_any()
             || self.is_monitor
+            || self.backup.is_some()
             || self.followers.is_paused;
         self.settings.timeout.filter(|_| !waits && reason != StopReason::ClientPause)
     }

@@ -9,6 +9,9 @@
 //! block, seeded with the one before; the first seed is the hash of the file's header. So a block that
 //! is missing, repeated or moved is detected too.
 //!
+//! An *endless* file has no last block. There the size is followed by its complement, so that a
+//! damaged size is not taken for a cut.
+//!
 //! Invariant: a reader returns no byte of a block before it has verified the block.
 
 use std::io::{self, BufRead, ErrorKind, Read, Write};
@@ -40,6 +43,7 @@ pub(crate) struct BlockWriter<W> {
     pub(super) checksum: u64,
     block: Vec<u8>,
     pub(super) size: u64,
+    is_endless: bool,
 }
 
 impl<W: Write> BlockWriter<W> {
@@ -50,8 +54,13 @@ impl<W: Write> BlockWriter<W> {
     }
 
     /// Continues a file of `size` bytes, whose last block has this checksum.
-    pub(crate) fn resume(out: W, checksum: u64, size: u64) -> BlockWriter<W> {
-        BlockWriter { out, checksum, block: Vec::new(), size }
+    pub(super) fn resume(out: W, checksum: u64, size: u64) -> BlockWriter<W> {
+        BlockWriter { out, checksum, block: Vec::new(), size, is_endless: false }
+    }
+
+    /// The same for an endless file.
+    pub(crate) fn of_endless(out: W, checksum: u64, size: u64) -> BlockWriter<W> {
+        BlockWriter { is_endless: true, ..BlockWriter::resume(out, checksum, size) }
     }
 
     pub(crate) fn write_content(&mut self, content: &[u8]) -> io::Result<()> {
@@ -61,7 +70,11 @@ impl<W: Write> BlockWriter<W> {
     /// Writes what [`compress`] has returned.
     pub(crate) fn write_compressed(&mut self, compressed: &[u8]) -> io::Result<()> {
         self.block.clear();
-        self.block.extend((compressed.len() as u32).to_le_bytes());
+        let size = compressed.len() as u32;
+        self.block.extend(size.to_le_bytes());
+        if self.is_endless {
+            self.block.extend((!size).to_le_bytes());
+        }
         self.block.extend_from_slice(compressed);
         self.checksum = xxh3_64_with_seed(&self.block, self.checksum);
         self.block.extend(self.checksum.to_le_bytes());
@@ -169,8 +182,12 @@ impl<R: Read> BlockReader<R> {
     fn read_block(&mut self) -> io::Result<()> {
         self.block.clear();
         self.offset = self.next_offset;
-        self.read_more(size_of::<u32>())?;
-        let Some(size) = self.block.first_chunk() else { return Ok(()) };
+        let header_size = size_of::<u32>() << u8::from(self.is_endless);
+        self.read_more(header_size)?;
+        let Some((size, complement)) = self.block.split_first_chunk() else { return Ok(()) };
+        if size.iter().zip(complement).any(|(byte, other)| *byte != !other) {
+            return Err(self.damaged("its size is wrong"));
+        }
         let size = u32::from_le_bytes(*size) as usize;
         if size > BLOCK_SIZE_MAX {
             return Err(self.damaged("it is too large"));
@@ -188,7 +205,7 @@ impl<R: Read> BlockReader<R> {
                 .then_some(())
                 .ok_or_else(|| self.damaged("bytes follow the end"));
         }
-        let unpacked = lz4_flex::block::uncompressed_size(&covered[size_of::<u32>()..]).ok();
+        let unpacked = lz4_flex::block::uncompressed_size(&covered[header_size..]).ok();
         let content =
             unpacked.filter(|(size, _)| *size <= CONTENT_SIZE_MAX).and_then(|(size, lz4)| {
                 lz4_flex::block::decompress(lz4, size).ok().filter(|content| content.len() == size)

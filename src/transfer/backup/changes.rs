@@ -1,15 +1,16 @@
 //! The file of the rounds that follow a backup. It only grows.
 //!
 //! ```text
-//! file      "KVCHANGE" │ version u32 │ id of the base u64 │ block …
+//! file      "KVCHANGE" │ version u32 │ id of the base u64 │ history u64 │ block …
 //! content   round …
 //! round     time │ 0, or 1 and a catalog │ key or deletion … │ 0 │ their number
 //! deletion  1 │ 255 │ database │ name │ 0
 //! ```
 //!
 //! The [blocks](super::blocks), [keys](super::records) and [catalog](super::catalog) are those of a
-//! backup, but no block ends the file. Each round begins a block. A round has a catalog if that has
-//! changed.
+//! backup, but the file is endless. Each round begins a block. A round has a catalog if that has
+//! changed. The history is the id of the cluster's oldest one, which a cluster that has lost all its
+//! data no longer has.
 //!
 //! Invariants: times rise from round to round, and a round has no write from after its time.
 
@@ -31,8 +32,18 @@ use crate::report::TransferReport;
 pub(super) const MAGIC: &[u8; 8] = b"KVCHANGE";
 const VERSION: u32 = 1;
 
+const HEADER_SIZE: usize = 28;
+
+/// The header without the history.
 fn header_of(base: &Catalog) -> Vec<u8> {
     [&MAGIC[..], &VERSION.to_le_bytes(), &base.id.to_le_bytes()].concat()
+}
+
+/// The history in the header of a file.
+pub(super) fn read_history(mut input: impl Read) -> io::Result<u64> {
+    let mut header = [0; HEADER_SIZE];
+    input.read_exact(&mut header)?;
+    Ok(u64::from_le_bytes(*header.last_chunk().expect("it is long enough")))
 }
 
 /// Writes the base that has begun as a backup, and returns its size.
@@ -55,13 +66,19 @@ pub struct ChangesWriter<W> {
 impl<W: Write> ChangesWriter<W> {
     /// Begins the file for the changes after `base`.
     pub fn create(out: W, base: &RoundStart) -> io::Result<ChangesWriter<W>> {
-        ChangesWriter::after(out, base.catalog.clone())
+        let oldest = base.history.first().and_then(|id| str::from_utf8(id).ok());
+        let history = oldest.and_then(|id| u64::from_str_radix(id, 16).ok());
+        ChangesWriter::after(out, base.catalog.clone(), history.unwrap_or_default())
     }
 
-    pub(super) fn after(mut out: W, catalog: Catalog) -> io::Result<ChangesWriter<W>> {
-        let header = header_of(&catalog);
+    pub(super) fn after(
+        mut out: W,
+        catalog: Catalog,
+        history: u64,
+    ) -> io::Result<ChangesWriter<W>> {
+        let header = [&header_of(&catalog)[..], &history.to_le_bytes()].concat();
         out.write_all(&header)?;
-        let blocks = BlockWriter::resume(out, xxh3_64(&header), header.len() as u64);
+        let blocks = BlockWriter::of_endless(out, xxh3_64(&header), header.len() as u64);
         Ok(ChangesWriter { blocks, catalog })
     }
 
@@ -120,7 +137,7 @@ impl<R: Read> ChangesReader<R> {
     /// A file that is cut within its header has no rounds.
     pub(super) fn open(mut input: R, base: &Catalog) -> io::Result<ChangesReader<R>> {
         let (expected, mut header) = (header_of(base), Vec::new());
-        input.by_ref().take(expected.len() as u64).read_to_end(&mut header)?;
+        input.by_ref().take(HEADER_SIZE as u64).read_to_end(&mut header)?;
         let problem = match header.iter().zip(&expected).position(|(found, own)| found != own) {
             None => {
                 let blocks = BlockReader::of_endless(input, xxh3_64(&header), header.len() as u64);

@@ -8,13 +8,13 @@ use kvorum_rdb::value::RdbValue;
 
 use super::blocks::BlockWriter;
 use super::catalog::Catalog;
-use super::reader::BackupReader;
+use super::moment::{Moment, MomentReader};
 use super::records::end_record;
 
 pub(super) type Keys = Vec<(KeyHeader, Vec<RdbValue<'static>>)>;
 
-pub(super) fn read(file: &[u8]) -> io::Result<(Catalog, Keys)> {
-    let ((catalog, mut reader), mut keys) = (BackupReader::open(file)?, Keys::new());
+pub(super) fn read(file: &[u8], moment: Option<&Moment>) -> io::Result<(Catalog, Keys)> {
+    let ((catalog, mut reader), mut keys) = (MomentReader::open(file, moment)?, Keys::new());
     while let Some((key, kinds)) = reader.next_key()? {
         let mut values = vec![None; kinds.len()];
         for value in &mut values {
@@ -41,9 +41,14 @@ pub fn file_of(blocks: &[(u64, Vec<u8>)]) -> Vec<u8> {
 
 /// The visible strings in replies to KV.BACKUP NEXT, by key. No key may come twice.
 pub fn strings_in(blocks: &[(u64, Vec<u8>)]) -> BTreeMap<String, String> {
+    strings_at(&file_of(blocks), None)
+}
+
+/// The same in a backup, or at a moment of its changes.
+pub fn strings_at(file: &[u8], moment: Option<&Moment>) -> BTreeMap<String, String> {
     let (mut strings, text) =
         (BTreeMap::new(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into());
-    for (key, values) in read(&file_of(blocks)).unwrap().1 {
+    for (key, values) in read(file, moment).unwrap().1 {
         let Some(RdbValue::String(value)) = values.last() else { panic!("{key:?} is no string") };
         assert_eq!(strings.insert(text(&key.name), text(value)), None, "{key:?} comes twice");
     }

@@ -7,12 +7,12 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use kvorum_base::shared_sort::SharedSort;
 
 use super::catalog::{Catalog, format_time};
-use super::changes::{CompleteRounds, RoundsEnd};
+use super::changes::{CompleteRounds, RoundsEnd, read_history};
 use super::moment::{Moment, OpenChanges};
 use super::reader::BackupReader;
 use crate::report::{TransferReport, counted};
@@ -22,23 +22,30 @@ use crate::{about, now_ms, printable};
 pub const BASE_EXTENSION: &str = "backup";
 pub const CHANGES_EXTENSION: &str = "changes";
 
-/// A backup that seems newer than this machine's time by more is not taken for the newest.
-const CLOCK_SKEW_MAX_MS: u64 = 600_000;
+/// How the name of a base ends, if it must have changes.
+pub const BASE_NAME_END: &str = "-base.backup";
 
-/// A moment that is earlier than the wanted one by more gets a warning.
-const SHORTFALL_MAX_MS: u64 = 60_000;
+/// Two times that differ by less count as the same: of two clocks, or wanted and found.
+const TOLERANCE_MS: u64 = 60_000;
+
+/// No file of changes covers more time than this.
+const SPAN_MAX_MS: u64 = 48 * 3_600_000;
 
 /// A backup whose catalog can be read.
 struct Base {
     path: PathBuf,
     catalog: Catalog,
+    /// `None` without changes.
+    history: Option<u64>,
 }
 
 impl Base {
     fn read(path: &Path) -> io::Result<Base> {
         let opened = File::open(path).and_then(BackupReader::open);
         let (catalog, _) = opened.map_err(|why| about(path.display(), why))?;
-        Ok(Base { path: path.to_owned(), catalog })
+        let history =
+            File::open(path.with_extension(CHANGES_EXTENSION)).and_then(read_history).ok();
+        Ok(Base { path: path.to_owned(), catalog, history })
     }
 
     fn changes_path(&self) -> PathBuf {
@@ -56,6 +63,15 @@ impl Base {
             file.rewind()?;
             Ok(Box::new(BufReader::new(file.try_clone()?)))
         }))
+    }
+
+    /// Whether its changes may go on beyond this time. It spares a restore most of the files.
+    fn may_reach(&self, time_ms: u64) -> bool {
+        let modified = fs::metadata(self.changes_path()).and_then(|it| it.modified());
+        let is_recent = |at| {
+            at + Duration::from_millis(TOLERANCE_MS) > UNIX_EPOCH + Duration::from_millis(time_ms)
+        };
+        self.catalog.time_ms.saturating_add(SPAN_MAX_MS) > time_ms && modified.is_ok_and(is_recent)
     }
 
     fn moment(&self, until_ms: Option<u64>) -> io::Result<Moment> {
@@ -122,6 +138,10 @@ impl BackupHistory {
                 problems.push(format!("{}: its backup is missing", path.display()));
             }
         }
+        let is_followed = |base: &&Base| base.path.to_string_lossy().ends_with(BASE_NAME_END);
+        for base in bases.iter().filter(is_followed).filter(|base| base.history.is_none()) {
+            problems.push(format!("{}: it is missing or empty", base.changes_path().display()));
+        }
         bases.shared_sort_by_key(|base| base.catalog.time_ms);
         problems.shared_sort();
         Ok(BackupHistory { bases, problems })
@@ -147,21 +167,15 @@ impl BackupHistory {
         })
     }
 
-    /// The last moment, or the last one up to `until_ms`, and the path of its base.
+    /// The last moment, or the last one up to `until_ms`, and the path of its base. Adds to
+    /// `warnings` why it may not be the wanted one.
     pub fn find(
         &self,
         until_ms: Option<u64>,
-        report: &mut TransferReport,
+        warnings: &mut Vec<String>,
     ) -> io::Result<(PathBuf, Moment)> {
         let newest = self.newest()?;
         self.check_cluster(&newest.catalog.cluster)?;
-        if until_ms.is_none() && newest.catalog.time_ms > now_ms() + CLOCK_SKEW_MAX_MS {
-            return Err(io::Error::other(format!(
-                "{} is dated {}, so a clock is or was wrong; choose a time with --until",
-                newest.path.display(),
-                format_time(newest.catalog.time_ms),
-            )));
-        }
         let is_in_time = |base: &&Base| until_ms.is_none_or(|until| base.catalog.time_ms <= until);
         let mut earlier = self.bases.iter().rev().filter(is_in_time);
         let Some(mut base) = earlier.next() else {
@@ -169,30 +183,69 @@ impl BackupHistory {
             return Err(io::Error::other(format!("no backup is so old; the first is of {first}")));
         };
         let mut moment = base.moment(until_ms)?;
-        // A single backup may have been taken while the changes of another went on.
-        let has_changes = |base: &&Base| base.changes_path().exists();
-        if let Some(followed) = earlier.find(has_changes).filter(|_| !has_changes(&base)) {
-            match followed.moment(until_ms) {
-                Ok(later) if later.time_ms() > moment.time_ms() => {
-                    (base, moment) = (followed, later)
+        // Ranges overlap after a single backup beside a continuous one, or after a wrong clock.
+        for other in earlier {
+            if !other.may_reach(moment.time_ms()) {
+                continue;
+            }
+            match other.moment(until_ms) {
+                Ok(found) if found.time_ms() >= base.catalog.time_ms => {
+                    if base.history.is_some() {
+                        warnings.push(format!(
+                            "the times of {} and {} overlap, so a clock may have been \
+                             wrong; name one of them to choose it",
+                            other.changes_path().display(),
+                            base.changes_path().display(),
+                        ));
+                    }
+                    if found.time_ms() > moment.time_ms() {
+                        (base, moment) = (other, found);
+                    }
                 }
                 Ok(_) => {}
-                Err(why) => report.remark(format!("warning: passed over {why}")),
+                Err(why) => warnings.push(format!("passed over {why}")),
             }
         }
-        self.problems.iter().for_each(|why| report.remark(format!("warning: passed over {why}")));
-        let time = format_time(moment.time_ms());
-        report.remark(format!("the keys are as of {time}, from {}", base.path.display()));
-        if moment.is_cut {
-            report.remark("the changes end with an incomplete round, which is ignored");
-        }
+        self.check_past(until_ms, moment.time_ms())?;
+        until_ms.map_or_else(|| self.check_one_history(base), |_| Ok(()))?;
+        self.problems.iter().for_each(|why| warnings.push(format!("passed over {why}")));
         let shortfall_ms = until_ms.unwrap_or(0).min(now_ms()).saturating_sub(moment.time_ms());
-        if shortfall_ms > SHORTFALL_MAX_MS {
+        if shortfall_ms > TOLERANCE_MS {
             let gap = humantime::format_duration(Duration::from_secs(shortfall_ms / 1_000));
-            report
-                .remark(format!("warning: that is {gap} too early; nothing was stored in between"));
+            warnings.push(format!("the moment is {gap} too early; nothing was stored in between"));
         }
         Ok((base.path.clone(), moment))
+    }
+
+    /// A follower also backs up the empty cluster that is started for a restore.
+    fn check_one_history(&self, chosen: &Base) -> io::Result<()> {
+        let is_other = |base: &&Base| base.history.zip(chosen.history).is_some_and(|(a, b)| a != b);
+        let Some(other) = self.bases.iter().rfind(is_other) else { return Ok(()) };
+        Err(io::Error::other(format!(
+            "the cluster has begun again without its data. Name {} for the last moment before \
+             that, or pass --until now for the newest",
+            other.changes_path().display()
+        )))
+    }
+
+    /// Fails if a time in the future has led to the moment `found_ms`.
+    fn check_past(&self, until_ms: Option<u64>, found_ms: u64) -> io::Result<()> {
+        let now_ms = now_ms();
+        let (time_ms, advice) = match until_ms {
+            Some(until_ms) if until_ms > found_ms.saturating_add(TOLERANCE_MS) => {
+                (until_ms, "check its time zone, or leave out --until for the last moment")
+            }
+            None if self.bases.len() > 1 => {
+                (found_ms, "a clock is or was wrong, so choose a moment with --until")
+            }
+            _ => return Ok(()),
+        };
+        match time_ms > now_ms + TOLERANCE_MS {
+            true => {
+                Err(io::Error::other(format!("{} is yet to come; {advice}", format_time(time_ms))))
+            }
+            false => Ok(()),
+        }
     }
 
     /// Verifies all files, and lists the ranges of time that can be restored.

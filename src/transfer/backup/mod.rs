@@ -11,6 +11,8 @@
 pub mod blocks;
 pub mod catalog;
 pub mod changes;
+#[cfg(test)]
+mod changes_tests;
 pub mod create;
 #[cfg(any(test, feature = "simulation"))]
 pub mod fixtures;

@@ -31,7 +31,7 @@ pub struct Moment {
     /// For each key that they name, the number of its last record.
     last_records: HashMap<(u64, Vec<u8>), u64>,
     /// Whether an incomplete round follows.
-    pub(super) is_cut: bool,
+    pub is_cut: bool,
 }
 
 impl Moment {

@@ -15,11 +15,16 @@ use kvorum_value::record::Record;
 use kvorum_value::view::ValueKind;
 
 use super::blocks::{BlockReader, BlockWriter, CONTENT_SIZE_MAX};
-use super::fixtures::{read, strings_in};
+use super::catalog::Catalog;
+use super::fixtures::{self, Keys, strings_in};
 use super::records::{KeyBlock, KeyEncoder};
 
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/format-1.backup");
 const NOW: UnixMs = UnixMs(1_000);
+
+fn read(file: &[u8]) -> std::io::Result<(Catalog, Keys)> {
+    fixtures::read(file, None)
+}
 
 fn content_of(file: &[u8]) -> Vec<u8> {
     let mut content = Vec::new();

@@ -20,6 +20,9 @@ use crate::connection::{Requester, is_temporary, is_uncertain, map_field};
 use crate::describe_key;
 use crate::key_scan::libraries_of;
 
+/// How the break begins after which another node is tried.
+pub(super) const NODE_LOST: &str = "the connection to the node is lost";
+
 /// A key of a round from this size on is named when the round is slow.
 const LARGE_KEY_SIZE: u64 = 1 << 20;
 
@@ -31,6 +34,8 @@ pub struct RoundStart {
     pub(crate) keys: u64,
     /// The ids of the cluster's histories, the oldest first.
     pub(crate) history: Vec<Vec<u8>>,
+    /// The sources that have accepted a loss of keys since they started.
+    pub(crate) damaged: Vec<Vec<u8>>,
     /// It has every write that was acknowledged before this.
     pub(crate) asked_at: Instant,
 }
@@ -87,7 +92,7 @@ impl FeedConnection {
         self.node.send(args);
         match self.receive()? {
             RespValue::Error(text) if is_temporary(&text) || is_uncertain(&text) => {
-                let why = without_code(&text);
+                let why = reason_of(&text);
                 let is_everywhere = why.starts_with(UNFINISHED_COPY);
                 Err(if is_everywhere { Setback::Retry(why) } else { Setback::Unavailable(why) }
                     .into())
@@ -99,7 +104,7 @@ impl FeedConnection {
     /// Runs a step of a running feed.
     fn call(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
         match self.ask(args)? {
-            RespValue::Error(text) => Err(Setback::Break(without_code(&text)).into()),
+            RespValue::Error(text) => Err(Setback::Break(reason_of(&text)).into()),
             reply => Ok(reply),
         }
     }
@@ -114,7 +119,7 @@ impl FeedConnection {
             RespValue::Error(text) if text.starts_with(b"NOPERM") => {
                 Err(io::Error::other(message_of(&text)))
             }
-            RespValue::Error(text) => Err(Setback::Break(without_code(&text)).into()),
+            RespValue::Error(text) => Err(Setback::Break(reason_of(&text)).into()),
             reply => Ok(reply),
         })
     }
@@ -146,7 +151,8 @@ impl FeedConnection {
             return Err(unexpected());
         };
         catalog.time_ms = time_ms as u64;
-        Ok(RoundStart { catalog, keys, history, asked_at })
+        let damaged = map_field(&started, "damaged").and_then(strings_of).unwrap_or_default();
+        Ok(RoundStart { catalog, keys, history, damaged, asked_at })
     }
 
     /// The next number of keys and their block, or `None` after the last.
@@ -156,7 +162,7 @@ impl FeedConnection {
             self.node.send(NEXT);
         }
         let block = match self.receive()? {
-            RespValue::Error(text) => return Err(Setback::Break(without_code(&text)).into()),
+            RespValue::Error(text) => return Err(Setback::Break(reason_of(&text)).into()),
             reply => block_of(&reply)?,
         };
         if block.is_some() {
@@ -174,7 +180,7 @@ impl FeedConnection {
         blocks: BlockSink<'_>,
         mut keys: Option<KeySink<'_>>,
     ) -> io::Result<RoundSummary> {
-        let framed = BlockWriter::resume(Vec::new(), 0, 0);
+        let framed = BlockWriter::of_endless(Vec::new(), 0, 0);
         let stream = BlockStream { feed: self, blocks, framed, read: 0, keys: Some(0) };
         let mut reader = BackupReader::of_changes(BlockReader::of_endless(stream, 0, 0));
         let mut summary = RoundSummary::default();
@@ -247,10 +253,12 @@ impl Read for BlockStream<'_, '_> {
 }
 
 fn lost(why: io::Error) -> io::Error {
-    Setback::Break(format!("the connection to the node is lost: {why}")).into()
+    Setback::Break(format!("{NODE_LOST}: {why}")).into()
 }
 
-fn without_code(error: &[u8]) -> String {
+/// An error reply without its code, and without advice that only a single backup can follow.
+fn reason_of(error: &[u8]) -> String {
     let line = message_of(error);
-    line.split_once(' ').map_or(&line[..], |(_, text)| text).to_owned()
+    let text = line.split_once(' ').map_or(&line[..], |(_, text)| text);
+    text.split_once("; --allow-").map_or(text, |(reason, _)| reason).to_owned()
 }

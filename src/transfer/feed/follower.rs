@@ -8,7 +8,7 @@ use kvorum_base::size::format_bytes;
 use kvorum_runtime::thread::sleep;
 use kvorum_runtime::time::Instant;
 
-use super::connection::{FeedConnection, RoundStart, RoundSummary};
+use super::connection::{FeedConnection, NODE_LOST, RoundStart, RoundSummary};
 use super::{FollowerKind, Setback};
 use crate::report::{TransferReport, counted};
 use crate::stop_request::StopRequest;
@@ -32,6 +32,9 @@ const UNAVAILABLE_MAX: Duration = Duration::from_secs(20);
 
 /// A follower that has never been in sync gives up after so many bases.
 const FIRST_ATTEMPTS_MAX: u32 = 5;
+
+/// For so long a cut-over looks for clients that are still writing.
+const QUIET_TIME: Duration = Duration::from_millis(100);
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -115,6 +118,9 @@ impl<'a> Follower<'a> {
                 return Err(why);
             }
             self.report.notice(&format!("beginning again with all keys: {why}"));
+            if why.to_string().starts_with(NODE_LOST) {
+                self.cluster.prefer_next_member();
+            }
             self.await_stable_members();
         }
         Ok(())
@@ -123,7 +129,7 @@ impl<'a> Follower<'a> {
     /// Stores a base and its rounds. Returns the reason for another base, or `None` at the end.
     fn follow_base(&mut self) -> io::Result<Option<&'static str>> {
         self.sink.prepare(self.report)?;
-        let node = self.cluster.connect_and_learn_members().map_err(|why| match why.kind() {
+        let node = self.cluster.connect_to_follow().map_err(|why| match why.kind() {
             io::ErrorKind::PermissionDenied => why,
             _ => Setback::Break(why.to_string()).into(),
         })?;
@@ -228,12 +234,13 @@ impl<'a> Follower<'a> {
 
     fn finish(&mut self, feed: &mut FeedConnection) -> io::Result<()> {
         if self.kind == FollowerKind::Export {
-            let written = self.retry(&mut |follower| follower.store_round(feed))?.written;
-            if written > 0 {
+            sleep(QUIET_TIME);
+            let late = self.retry(&mut |follower| follower.store_round(feed))?;
+            if late.written + late.deleted > 0 {
                 self.report.remark(format!(
                     "warning: {} changed even after the last round. If clients are still writing, \
                      the target lacks their later writes",
-                    counted(written, "key")
+                    counted(late.written + late.deleted, "key")
                 ));
             }
         }

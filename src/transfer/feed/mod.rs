@@ -10,6 +10,7 @@
 
 pub mod connection;
 pub mod follower;
+pub(crate) mod watched_connection;
 
 use std::{error, fmt, io};
 

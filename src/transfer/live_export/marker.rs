@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! cluster, history   the name of the cluster, and the id of its oldest history
-//! state              complete: the keys are those of one round; applying: of several
+//! damaged            the nodes whose accepted loss of keys the target already shares
+//! state              complete: the keys are those of one round; applying, or none: of several
 //! time               the time of the last complete round
 //! run, step          which export has written last, and how often
 //! ```
@@ -28,6 +29,7 @@ pub(super) const NAME: &[u8] = EXPORT_MARKER.as_bytes();
 pub(super) struct FoundMarker {
     cluster: Vec<u8>,
     history: Vec<u8>,
+    damaged: Vec<u8>,
     /// The run and the step.
     position: (u64, u64),
 }
@@ -39,6 +41,7 @@ impl FoundMarker {
         Some(FoundMarker {
             cluster: text("cluster")?.into(),
             history: text("history")?.into(),
+            damaged: text("damaged")?.into(),
             position: (parse_number(text("run")?)?, parse_number(text("step")?)?),
         })
     }
@@ -50,6 +53,7 @@ pub(super) struct ExportMarker {
     cluster: Vec<u8>,
     /// Empty until it has taken the target.
     history: Vec<u8>,
+    damaged: Vec<u8>,
     /// A later export has a higher one.
     run: u64,
     sent_step: u64,
@@ -58,7 +62,7 @@ pub(super) struct ExportMarker {
 }
 
 impl ExportMarker {
-    /// Decides whether the base `start` may overwrite a target. `has_keys` asks the target.
+    /// Decides whether the base `start` may overwrite a target.
     pub(super) fn admit(
         &mut self,
         found: Option<&FoundMarker>,
@@ -72,8 +76,17 @@ impl ExportMarker {
             ));
         }
         match found {
-            Some(found) if start.history.contains(&found.history) => {}
             Some(_) if replaces && is_first => {}
+            Some(found) if start.history.contains(&found.history) => {
+                let known = Vec::from_iter(found.damaged.split(|&byte| byte == b' '));
+                if let Some(node) = start.damaged.iter().find(|it| !known.contains(&&it[..])) {
+                    return Err(io::Error::other(format!(
+                        "{} has accepted a loss of keys, and the target may have their last \
+                         copies; import them, and then pass --replace",
+                        printable(node)
+                    )));
+                }
+            }
             Some(found) => {
                 return Err(io::Error::other(format!(
                     "the target has the export of another cluster, or of \"{}\" before it lost \
@@ -81,9 +94,16 @@ impl ExportMarker {
                     printable(&found.cluster)
                 )));
             }
+            // Clients may have moved there since.
+            None if has_keys && !is_first => {
+                return Err(io::Error::other(format!(
+                    "the target has keys, and has lost the hash {EXPORT_MARKER}, so it is left as \
+                     it is; if no client uses it, run the export again with --replace"
+                )));
+            }
             None if has_keys && !replaces => {
                 return Err(io::Error::other(format!(
-                    "the target has keys, but not the hash {EXPORT_MARKER} of a running export; \
+                    "the target has keys or functions, but not the hash {EXPORT_MARKER} of a running export; \
                      --replace overwrites them, and deletes those that the cluster lacks"
                 )));
             }
@@ -92,7 +112,7 @@ impl ExportMarker {
         if is_first {
             self.run = now_ms().max(found.map_or(0, |it| it.position.0.saturating_add(1)));
         }
-        self.cluster = start.catalog.cluster.clone();
+        (self.cluster, self.damaged) = (start.catalog.cluster.clone(), start.damaged.join(&b' '));
         (self.history, self.stored_step) =
             (start.history.first().cloned().unwrap_or_default(), None);
         Ok(())
@@ -115,7 +135,8 @@ impl ExportMarker {
         self.sent_step += 1;
         let [run, step] = [self.run, self.sent_step].map(|number| number.to_string());
         let time = complete_ms.map(format_time);
-        let mut args: Vec<&[u8]> = vec![b"HSET", NAME, b"cluster", &self.cluster];
+        let mut args: Vec<&[u8]> =
+            vec![b"HSET", NAME, b"cluster", &self.cluster, b"damaged", &self.damaged];
         args.extend([
             b"history",
             &self.history[..],

@@ -26,7 +26,6 @@ use kvorum_ring::database::Database;
 use kvorum_runtime::time::Instant;
 
 use crate::backup::catalog::format_time;
-use crate::describe_key;
 use crate::feed::connection::{FeedConnection, RoundStart, RoundSummary};
 use crate::feed::follower::{FeedSink, Follower};
 use crate::feed::{FollowerKind, Setback};
@@ -36,9 +35,10 @@ use crate::report::{TransferReport, counted};
 use crate::source::LiveServer;
 use crate::stop_request::StopRequest;
 use crate::target::TargetCluster;
+use crate::{describe_key, now_ms};
 
 use marker::ExportMarker;
-use primary::as_retry;
+use primary::{ExportItem, Primary, as_retry};
 use writer::TargetWriter;
 
 /// A round of up to so many bytes is one transaction. Others are written in batches.
@@ -52,6 +52,9 @@ const RECHECK_SIZE: usize = 64 << 10;
 /// fit in the sources' memory.
 const SCAN_DELETIONS_MAX: u64 = 10_000;
 const SCAN_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// A target whose clock is further ahead of the cluster's gets a warning.
+const CLOCK_LEAD_MAX_MS: i64 = 2_000;
 
 /// What an export may do to its target.
 #[derive(Clone, Copy, Debug)]
@@ -71,8 +74,17 @@ pub fn export_to_server(
     report: &mut TransferReport,
 ) -> io::Result<()> {
     let writer = Some(TargetWriter::open(server)?);
-    let (marker, skipped, complete_ms) = Default::default();
-    let mut export = ServerExport { server, options, writer, marker, skipped, complete_ms };
+    let (marker, skipped, complete_ms, is_full, needs_batches) = Default::default();
+    let mut export = ServerExport {
+        server,
+        options,
+        writer,
+        marker,
+        skipped,
+        complete_ms,
+        is_full,
+        needs_batches,
+    };
     let sink = (FollowerKind::Export, &mut export as &mut dyn FeedSink);
     let followed = Follower::new(cluster, sink, options.interval, stop, report).run();
     let ended = followed.and_then(|()| export.with_writer(|it, to| to.remove_marker(&it.marker)));
@@ -97,6 +109,10 @@ struct ServerExport<'a> {
     skipped: KeyList,
     /// The time of the last round that the target has equalled.
     complete_ms: Option<u64>,
+    /// Whether the last attempt has found the target full.
+    is_full: bool,
+    /// Whether it was full since the last round. A transaction takes memory beside the keys.
+    needs_batches: bool,
 }
 
 impl ServerExport<'_> {
@@ -106,7 +122,9 @@ impl ServerExport<'_> {
         act: impl FnOnce(&mut Self, &mut TargetWriter) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut writer = self.writer.take().map_or_else(|| TargetWriter::open(self.server), Ok)?;
-        let done = act(self, &mut writer).map_err(|why| match Setback::of(&why) {
+        let done = act(self, &mut writer);
+        self.is_full = writer.primaries.iter().any(|primary| primary.is_full);
+        let done = done.map_err(|why| match Setback::of(&why) {
             // The marker proves nothing about the other primaries.
             Some(Setback::Retry(cause)) if writer.is_cluster() => {
                 Setback::Break(cause.clone()).into()
@@ -118,21 +136,36 @@ impl ServerExport<'_> {
     }
 
     /// Takes the target for the base `start`. Returns whether it has keys.
-    fn claim(&mut self, writer: &mut TargetWriter, start: &RoundStart) -> io::Result<bool> {
-        let mut has_keys = false;
-        for primary in &mut writer.primaries {
-            has_keys |= primary.has_keys()?;
-        }
+    fn claim(
+        &mut self,
+        writer: &mut TargetWriter,
+        start: &RoundStart,
+        report: &mut TransferReport,
+    ) -> io::Result<bool> {
+        let keys = writer.primaries.iter_mut().map(Primary::count_keys).sum::<io::Result<u64>>()?;
+        let has_libraries = writer.primaries.iter().any(|primary| !primary.libraries.is_empty());
         // The marker's primary may have restarted empty, while the others have this export's keys.
         let is_own_cluster = writer.is_cluster() && self.complete_ms.is_some();
         let primary = writer.primary_of(marker::NAME)?;
-        let (found, is_emptied) = (primary.watch_marker()?, is_own_cluster && !primary.has_keys()?);
+        let (found, is_emptied) =
+            (primary.watch_marker()?, is_own_cluster && primary.count_keys()? == 0);
         self.marker.admit(
             found.as_ref(),
             start,
-            (has_keys && !is_emptied, self.options.replaces),
+            ((keys > 0 || has_libraries) && !is_emptied, self.options.replaces),
         )?;
-        writer.flush(&mut self.marker, None).map(|()| has_keys)
+        if found.is_none() && self.complete_ms.is_none() && keys > start.keys {
+            report.notice(&format!(
+                "warning: the target has {}, and the cluster only {}; if an import has broken \
+                 off, the others exist nowhere else",
+                counted(keys, "key"),
+                start.keys
+            ));
+            if !(report.confirm)("Delete the keys that the cluster lacks?") {
+                return Err(io::Error::other("cancelled, nothing was done"));
+            }
+        }
+        writer.flush(&mut self.marker, None).map(|()| keys > 0)
     }
 
     /// Writes the base or round that has begun. The first `atomic_size` bytes wait for the rest.
@@ -174,19 +207,31 @@ impl ServerExport<'_> {
     ) -> io::Result<()> {
         let mut has_flushed = false;
         loop {
-            for ((database, name), why) in std::mem::take(&mut writer.rejected) {
-                let key = describe_key(database, &name);
+            for (item, why) in std::mem::take(&mut writer.rejected) {
+                let (what, hint) = match &item {
+                    ExportItem::Key(database, name) => (describe_key(*database, name), "such keys"),
+                    ExportItem::Libraries => ("a function library".into(), "all libraries"),
+                };
                 if !report.skips_unsupported() {
                     if has_flushed {
                         writer.primary_of(marker::NAME)?.without_waiting(|primary| {
                             writer::commit_step(primary, &mut self.marker, None)
                         })?;
                     }
-                    let advice = "--skip-unsupported leaves such keys out";
-                    return Err(io::Error::other(format!("{key} does not fit: {why}\n{advice}")));
+                    return Err(io::Error::other(format!(
+                        "{what} does not fit: {why}\nNot every server has JSON, field TTLs or \
+                         the same Lua; --skip-unsupported leaves {hint} out"
+                    )));
                 }
-                if self.skipped.add(database, &name) {
-                    report.notice(&format!("skipping {key}: {why}"));
+                let is_new = match item {
+                    ExportItem::Key(database, name) => self.skipped.add(database, &name),
+                    ExportItem::Libraries => {
+                        report.remark("skipped the function libraries, which the target rejects");
+                        true
+                    }
+                };
+                if is_new {
+                    report.notice(&format!("skipping {what}: {why}"));
                 }
             }
             if has_flushed && writer.waiting_size() == 0 {
@@ -195,6 +240,26 @@ impl ServerExport<'_> {
             writer.flush(&mut self.marker, complete_ms)?;
             has_flushed = true;
         }
+    }
+
+    /// Applies only the deletions of the round that has begun, which may make room for the rest.
+    fn make_room(
+        &mut self,
+        writer: &mut TargetWriter,
+        feed: &mut FeedConnection,
+    ) -> io::Result<()> {
+        let mut delete = |key: KeyHeader, value: Option<RdbValue<'static>>| {
+            if value.is_none() && (key.database != 0 || key.name != marker::NAME) {
+                writer.queue_deletion(key.database, &key.name)?;
+            }
+            if writer.waiting_size() > BATCH_SIZE {
+                writer.flush_deletions(&self.marker)
+            } else {
+                Ok(())
+            }
+        };
+        feed.read_keys(&mut |_, _| Ok(()), Some(&mut delete))?;
+        writer.flush_deletions(&self.marker)
     }
 
     /// Has the cluster check each key of the target, so that rounds delete those that it lacks.
@@ -215,6 +280,12 @@ impl ServerExport<'_> {
             failure.map_or(scanned.map_err(as_retry), Err)?;
         }
         scan.recheck(feed)?;
+        if scan.missing > 0 {
+            report.notice(&format!(
+                "deleting {} that the cluster lacks",
+                counted(scan.missing, "key")
+            ));
+        }
         self.flush(writer, None, report)
     }
 
@@ -242,7 +313,9 @@ impl ServerExport<'_> {
         report.show_status(|_| {
             format!("looking for other keys: {} seen", counted(scan.count, "key"))
         });
-        if scan.missing >= SCAN_DELETIONS_MAX || scan.round_at.elapsed() > SCAN_TIME_MAX {
+        if scan.missing - scan.deleted >= SCAN_DELETIONS_MAX
+            || scan.round_at.elapsed() > SCAN_TIME_MAX
+        {
             match feed.begin_round() {
                 Ok(start) => {
                     self.write_keys((writer, feed), &start, BATCH_SIZE, report)?;
@@ -252,7 +325,7 @@ impl ServerExport<'_> {
                 Err(why) if matches!(Setback::of(&why), Some(Setback::Unavailable(_))) => {}
                 Err(why) => return Err(why),
             }
-            (scan.missing, scan.round_at) = (0, Instant::now());
+            (scan.deleted, scan.round_at) = (scan.missing, Instant::now());
         }
         Ok(())
     }
@@ -265,15 +338,24 @@ struct TargetScan {
     database: u64,
     size: usize,
     count: u64,
-    /// The keys that the next round deletes, and the end of the last round.
+    /// The keys that the cluster lacks: in all, and up to the last round.
     missing: u64,
+    deleted: u64,
     round_at: Instant,
 }
 
 impl TargetScan {
     fn new() -> TargetScan {
         let round_at = Instant::now();
-        TargetScan { names: Vec::new(), database: 0, size: 0, count: 0, missing: 0, round_at }
+        TargetScan {
+            names: Vec::new(),
+            database: 0,
+            size: 0,
+            count: 0,
+            missing: 0,
+            deleted: 0,
+            round_at,
+        }
     }
 
     fn recheck(&mut self, feed: &mut FeedConnection) -> io::Result<()> {
@@ -305,8 +387,16 @@ impl FeedSink for ServerExport<'_> {
         report: &mut TransferReport,
     ) -> io::Result<()> {
         report.libraries = start.catalog.libraries.len() as u64;
+        let cluster_lead_ms = start.catalog.time_ms as i64 - now_ms() as i64;
         self.with_writer(|export, writer| {
-            let has_keys = export.claim(writer, &start)?;
+            let leads_ms = writer.primaries.iter().map(|it| it.clock_lead_ms - cluster_lead_ms);
+            if let Some(lead_ms) = leads_ms.max().filter(|lead_ms| *lead_ms > CLOCK_LEAD_MAX_MS) {
+                let seconds = lead_ms / 1_000;
+                let text = format!("warning: the target's clock is {seconds} s ahead, so keys expire that much earlier there");
+                report.notice(&text);
+                report.remark(text);
+            }
+            let has_keys = export.claim(writer, &start, report)?;
             export.write_keys((writer, feed), &start, 0, report)?;
             export.flush(writer, None, report).and_then(|()| feed.confirm())?;
             if has_keys { export.delete_other_keys((writer, feed), report) } else { Ok(()) }
@@ -319,12 +409,26 @@ impl FeedSink for ServerExport<'_> {
         start: RoundStart,
         report: &mut TransferReport,
     ) -> io::Result<RoundSummary> {
+        if self.is_full {
+            let made = self.with_writer(|export, writer| {
+                writer.primaries.iter_mut().try_for_each(Primary::kill_earlier_connections)?;
+                export.make_room(writer, feed)
+            });
+            // No WATCH has covered those deletions, so the next attempt must kill their connection.
+            (self.is_full, self.needs_batches) = (made.is_err(), true);
+            made?;
+            return Err(Setback::Retry("the target is full; raise its maxmemory".into()).into());
+        }
         self.with_writer(|export, writer| {
             writer.check_roles()?;
-            let atomic_size = if writer.is_cluster() { BATCH_SIZE } else { TRANSACTION_SIZE_MAX };
+            let atomic_size = if writer.is_cluster() || export.needs_batches {
+                BATCH_SIZE
+            } else {
+                TRANSACTION_SIZE_MAX
+            };
             let summary = export.write_keys((writer, feed), &start, atomic_size, report)?;
             export.flush(writer, Some(start.catalog.time_ms), report)?;
-            export.complete_ms = Some(start.catalog.time_ms);
+            (export.complete_ms, export.needs_batches) = (Some(start.catalog.time_ms), false);
             Ok(summary)
         })
     }

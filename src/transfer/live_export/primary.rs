@@ -2,8 +2,6 @@
 
 use std::io;
 
-use bytes::Bytes;
-
 use kvorum_net::resp_connection::{RespConnection, put_request};
 use kvorum_rdb::Dialect;
 use kvorum_resp::value::RespValue;
@@ -13,7 +11,7 @@ use crate::connection::{Requester, info_value};
 use crate::feed::Setback;
 use crate::key_scan::libraries_of;
 use crate::source::{LiveServer, Shard, cluster_nodes};
-use crate::{parse_number, printable};
+use crate::{now_ms, parse_number, printable};
 
 /// The name of the connections that write.
 const CLIENT_NAME: &str = "kvorum-export";
@@ -36,8 +34,14 @@ const TEMPORARY_CODES: [&str; 11] = [
     "ASK",
 ];
 
-/// A key that the server has rejected, and the reason.
-pub(super) type RejectedKey = ((u64, Vec<u8>), String);
+/// What a request writes.
+pub(super) enum ExportItem {
+    Key(u64, Vec<u8>),
+    Libraries,
+}
+
+/// What the server has rejected, and the reason.
+pub(super) type Rejection = (ExportItem, String);
 
 pub(super) struct Primary {
     pub(super) shard: Shard,
@@ -49,11 +53,15 @@ pub(super) struct Primary {
     pub(super) argument_size_max: usize,
     /// Whether it deletes keys when it is full.
     pub(super) evicts: bool,
+    /// Whether it has rejected a request for lack of memory.
+    pub(super) is_full: bool,
+    /// By how many milliseconds its clock is ahead of this machine's.
+    pub(super) clock_lead_ms: i64,
     /// The source texts of its function libraries, once the waiting requests have run.
     pub(super) libraries: Vec<Vec<u8>>,
-    /// Encoded requests, and for each the key that it restores.
+    /// Encoded requests, and what each restores.
     requests: Vec<u8>,
-    keys: Vec<Option<(u64, Vec<u8>)>>,
+    items: Vec<Option<ExportItem>>,
     /// The database that they leave selected.
     database: u64,
 }
@@ -73,9 +81,11 @@ impl Primary {
             databases: 1,
             argument_size_max: ARGUMENT_SIZE_DEFAULT,
             evicts: false,
+            is_full: false,
+            clock_lead_ms: 0,
             libraries: Vec::new(),
             requests: Vec::new(),
-            keys: Vec::new(),
+            items: Vec::new(),
             database: 0,
         };
         primary.learn_server()?;
@@ -101,17 +111,18 @@ impl Primary {
         self.dialect = if major >= Some(9) { Dialect::Valkey } else { Dialect::Redis };
         self.evicts = field("maxmemory").is_some_and(|limit| limit != "0")
             && field("maxmemory_policy") != Some("noeviction");
+        let time_us = field("server_time_usec").and_then(|it| it.parse::<i64>().ok());
+        self.clock_lead_ms = time_us.map_or(0, |time_us| time_us / 1_000 - now_ms() as i64);
         self.libraries = libraries_of(self.ask(&[b"FUNCTION", b"DUMP"])?)?;
         let limit = self.ask(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?;
         let limit = limit.as_items().and_then(|pair| parse_number(pair.get(1)?.as_bytes()?));
         self.argument_size_max = limit.unwrap_or(ARGUMENT_SIZE_DEFAULT);
         self.databases = self.connection.count_databases().map_err(as_retry)?;
-        // Only a Redis Cluster depends on the name.
         self.ask(&[b"CLIENT", b"SETNAME", CLIENT_NAME.as_bytes()]).map(drop)
     }
 
-    /// A late request of a lost connection could undo a newer round, and no WATCH covers all slots.
-    fn kill_earlier_connections(&mut self) -> io::Result<()> {
+    /// A late request of a lost connection could undo a newer round, unless a WATCH covers it.
+    pub(super) fn kill_earlier_connections(&mut self) -> io::Result<()> {
         let RespValue::Integer(own) = self.call(&[b"CLIENT", b"ID"])? else { return Ok(()) };
         let list = self.call(&[b"CLIENT", b"LIST", b"TYPE", b"normal"])?;
         let (own, name) = (own.to_string(), format!("name={CLIENT_NAME}"));
@@ -138,11 +149,12 @@ impl Primary {
         self.check_temporary(reply)
     }
 
-    fn check_temporary(&self, reply: RespValue) -> io::Result<RespValue> {
+    fn check_temporary(&mut self, reply: RespValue) -> io::Result<RespValue> {
         let RespValue::Error(text) = &reply else { return Ok(reply) };
         let line = printable(text);
         let cause = line.split_once("because of: ").map_or(&line[..], |(_, cause)| cause);
         let code = cause.split(' ').next().unwrap_or_default().trim_start_matches('-');
+        self.is_full |= code == "OOM";
         if TEMPORARY_CODES.contains(&code) { Err(self.setback(cause)) } else { Ok(reply) }
     }
 
@@ -153,18 +165,27 @@ impl Primary {
 
     fn successful(&self, reply: RespValue) -> io::Result<RespValue> {
         match reply {
+            RespValue::Error(text) if text.ends_with(b"invalid bulk length") => Err(self.error(
+                "a value exceeds its proto-max-bulk-len; raise that, or allow CONFIG GET, so that \
+                 the key can be named or skipped",
+            )),
             RespValue::Error(text) => Err(self.error(&printable(&text))),
             reply => Ok(reply),
         }
     }
 
-    fn call(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
+    pub(super) fn call(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
         self.ask(args).and_then(|reply| self.successful(reply))
     }
 
-    pub(super) fn has_keys(&mut self) -> io::Result<bool> {
+    pub(super) fn count_keys(&mut self) -> io::Result<u64> {
         let reply = self.call(&[b"INFO", b"keyspace"])?;
-        Ok(String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).contains("keys="))
+        let count =
+            |line: &str| line.split_once(":keys=")?.1.split(',').next()?.parse::<u64>().ok();
+        Ok(String::from_utf8_lossy(reply.as_bytes().unwrap_or_default())
+            .lines()
+            .filter_map(count)
+            .sum())
     }
 
     /// Fails if it is no longer what the Redis Cluster had it for.
@@ -196,17 +217,17 @@ impl Primary {
         self.requests.len()
     }
 
-    /// Adds a request in `database`. `restored` names the key if it writes a value.
-    pub(super) fn queue(&mut self, database: u64, args: &[&[u8]], restored: Option<&[u8]>) {
+    /// Adds a request in `database`.
+    pub(super) fn queue(&mut self, database: u64, args: &[&[u8]], restored: Option<ExportItem>) {
         self.select(database);
         put_request(&mut self.requests, args);
-        self.keys.push(restored.map(|name| (database, name.to_vec())));
+        self.items.push(restored);
     }
 
     fn select(&mut self, database: u64) {
         if std::mem::replace(&mut self.database, database) != database {
             put_request(&mut self.requests, &[b"SELECT", database.to_string().as_bytes()]);
-            self.keys.push(None);
+            self.items.push(None);
         }
     }
 
@@ -217,24 +238,24 @@ impl Primary {
         self.connection.flush().map_err(|why| self.setback(&why.to_string()))
     }
 
-    pub(super) fn receive_each(&mut self) -> io::Result<Vec<RejectedKey>> {
-        let replies = (0..self.keys.len()).map(|_| self.receive()).collect::<io::Result<_>>()?;
-        self.rejected_keys(replies)
+    pub(super) fn receive_each(&mut self) -> io::Result<Vec<Rejection>> {
+        let replies = (0..self.items.len()).map(|_| self.receive()).collect::<io::Result<_>>()?;
+        self.rejections(replies)
     }
 
     /// Runs the waiting requests and then `last`, which is encoded, as one transaction.
-    pub(super) fn commit(&mut self, last: &[u8]) -> io::Result<Vec<RejectedKey>> {
+    pub(super) fn commit(&mut self, last: &[u8]) -> io::Result<Vec<Rejection>> {
         self.select(0);
-        self.keys.push(None);
+        self.items.push(None);
         self.connection.send(&[b"MULTI"]);
         self.connection.send_encoded(&std::mem::take(&mut self.requests));
         self.connection.send_encoded(last);
         self.connection.send(&[b"EXEC"]);
-        for _ in 0..=self.keys.len() {
+        for _ in 0..=self.items.len() {
             self.receive().and_then(|reply| self.successful(reply))?;
         }
         match self.receive().and_then(|reply| self.successful(reply))? {
-            RespValue::Array(replies) => self.rejected_keys(replies),
+            RespValue::Array(replies) => self.rejections(replies),
             _ => Err(self.setback("another client has written the marker")),
         }
     }
@@ -242,20 +263,18 @@ impl Primary {
     /// Sets the waiting requests aside while `act` runs.
     pub(super) fn without_waiting<T>(&mut self, act: impl FnOnce(&mut Primary) -> T) -> T {
         use std::mem::take;
-        let waiting = (take(&mut self.requests), take(&mut self.keys), take(&mut self.database));
+        let waiting = (take(&mut self.requests), take(&mut self.items), take(&mut self.database));
         let done = act(self);
-        (self.requests, self.keys, self.database) = waiting;
+        (self.requests, self.items, self.database) = waiting;
         done
     }
 
-    fn rejected_keys(&mut self, replies: Vec<RespValue>) -> io::Result<Vec<RejectedKey>> {
-        let is_bad_value =
-            |text: &Bytes| text.starts_with(b"ERR") && !text.starts_with(b"ERR unknown");
+    fn rejections(&mut self, replies: Vec<RespValue>) -> io::Result<Vec<Rejection>> {
         let mut rejected = Vec::new();
-        for (key, reply) in std::mem::take(&mut self.keys).into_iter().zip(replies) {
-            match (key, self.check_temporary(reply)?) {
-                (Some(key), RespValue::Error(text)) if is_bad_value(&text) => {
-                    rejected.push((key, printable(&text)));
+        for (item, reply) in std::mem::take(&mut self.items).into_iter().zip(replies) {
+            match (item, self.check_temporary(reply)?) {
+                (Some(item), RespValue::Error(text)) => {
+                    rejected.push((item, printable(&text)));
                 }
                 (_, reply) => drop(self.successful(reply)?),
             }

@@ -11,7 +11,7 @@ use kvorum_rdb::value::RdbValue;
 use kvorum_rdb::{Dialect, payload};
 
 use super::marker::{self, ExportMarker};
-use super::primary::{Primary, RejectedKey, as_retry};
+use super::primary::{ExportItem, Primary, Rejection, as_retry};
 use crate::feed::Setback;
 use crate::key_scan::drop_repeated_entries;
 use crate::source::LiveServer;
@@ -19,8 +19,8 @@ use crate::source::LiveServer;
 /// The connections to a target. After an error it must be dropped.
 pub(super) struct TargetWriter {
     pub(super) primaries: Vec<Primary>,
-    /// The keys that the target cannot hold. Their deletions are waiting.
-    pub(super) rejected: Vec<RejectedKey>,
+    /// What the target cannot hold. The deletions of such keys are waiting.
+    pub(super) rejected: Vec<Rejection>,
     /// Whether the target's marker is known to say `applying`.
     is_applying: bool,
 }
@@ -62,7 +62,11 @@ impl TargetWriter {
     pub(super) fn queue_libraries(&mut self, texts: &[Vec<u8>]) {
         for primary in self.primaries.iter_mut().filter(|primary| primary.libraries != texts) {
             let dump = payload::encode_libraries(texts.iter().map(Vec::as_slice));
-            primary.queue(0, &[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"], None);
+            primary.queue(
+                0,
+                &[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"],
+                Some(ExportItem::Libraries),
+            );
             primary.libraries = texts.to_vec();
         }
     }
@@ -95,16 +99,35 @@ impl TargetWriter {
             // 0 would mean no deadline.
             let at = key.expire_at.map_or(0, |at| at.clamp(1, i64::MAX as u64)).to_string();
             let args = [b"RESTORE", &key.name[..], at.as_bytes(), &dump, b"REPLACE", b"ABSTTL"];
-            primary.queue(key.database, &args, Some(&key.name));
+            primary.queue(
+                key.database,
+                &args,
+                Some(ExportItem::Key(key.database, key.name.clone())),
+            );
             return Ok(());
         };
-        self.reject(((key.database, key.name), misfit))
+        self.reject((ExportItem::Key(key.database, key.name), misfit))
     }
 
     /// An older value must not stand in for one that was rejected.
-    fn reject(&mut self, key: RejectedKey) -> io::Result<()> {
-        let ((database, name), _) = &key;
-        self.queue_deletion(*database, name).map(|()| self.rejected.push(key))
+    fn reject(&mut self, rejection: Rejection) -> io::Result<()> {
+        if let (ExportItem::Key(database, name), _) = &rejection {
+            self.queue_deletion(*database, name)?;
+        }
+        self.rejected.push(rejection);
+        Ok(())
+    }
+
+    /// Runs the waiting deletions on a target that is full, and so rejects any transaction.
+    pub(super) fn flush_deletions(&mut self, marker: &ExportMarker) -> io::Result<()> {
+        if self.waiting_size() > 0 {
+            let primary = self.primary_of(marker::NAME)?;
+            marker.check(primary.watch_marker()?.as_ref())?;
+            primary.call(&[b"HDEL", marker::NAME, b"state"])?;
+            primary.call(&[b"UNWATCH"])?;
+        }
+        self.is_applying = false;
+        self.primaries.iter_mut().try_for_each(|it| it.send_each().and(it.receive_each().map(drop)))
     }
 
     /// Runs the waiting requests. With `complete_ms`, the target then equals the round of that time.
@@ -127,8 +150,8 @@ impl TargetWriter {
         let complete_ms = complete_ms.filter(|_| rejected.is_empty());
         rejected.extend(commit_step(self.primary_of(marker::NAME)?, marker, complete_ms)?);
         self.is_applying = complete_ms.is_none();
-        let why = |reply| format!("the target replies \"{reply}\"; it may lack field TTLs or JSON");
-        rejected.into_iter().try_for_each(|(key, reply)| self.reject((key, why(reply))))
+        let why = |reply| format!("the target replies \"{reply}\"");
+        rejected.into_iter().try_for_each(|(item, reply)| self.reject((item, why(reply))))
     }
 
     /// Removes the marker, so that the target is no longer this export's.
@@ -146,7 +169,7 @@ pub(super) fn commit_step(
     primary: &mut Primary,
     marker: &mut ExportMarker,
     complete_ms: Option<u64>,
-) -> io::Result<Vec<RejectedKey>> {
+) -> io::Result<Vec<Rejection>> {
     marker.check(primary.watch_marker()?.as_ref())?;
     let mut step = Vec::new();
     marker.put_step(complete_ms, &mut step);

@@ -2,14 +2,17 @@
 
 mod backup;
 mod backup_faults;
+mod continuous_backup;
 mod document_edits;
 mod documents;
 mod export;
 mod fake_source;
 mod files;
 mod follow;
+mod follower;
 mod importer;
 mod keyspaces;
+mod live_export;
 mod payloads;
 mod restore;
 mod rounded_numbers;

@@ -38,6 +38,9 @@ fn import_and_export_speak_tls_at_both_ends_and_name_each_mistake() {
     }
     let (is_ok, output) = authority.tool(ports[1], &format!("export @out.rdb {AS_CLIENT}"));
     assert!(is_ok && output.contains("exported"), "{output}");
+    let export = format!("export {url} --replace {}", both.replace("--source-", "--target-"));
+    let (is_ok, output) = authority.tool(ports[1], &export);
+    assert!(is_ok && output.contains("exported 16 keys"), "{output}");
     let (is_ok, output) = authority.tool(ports[1], &format!("status {AS_CLIENT} --user nobody"));
     assert!(!is_ok && output.contains("WRONGPASS"), "{output}");
 }

@@ -23,9 +23,13 @@ systemctl() {
   local unit=${*: -1} arguments words pid
   [[ $unit != *.timer ]] || { [ -f "$PACKAGE/$unit" ]; return; }
   arguments=$(sed -n 's|^ExecStart=/usr/bin/kvorum ||p' "$PACKAGE/$unit.service")
+  eval "$(sed -n 's/^\([A-Z_]*\)=\(.*\)/\1="\2"/p' /etc/kvorum/backup.env)"
   if [ "$unit" = kvorum-backup ]; then
-    eval "$(sed -n 's/^\([A-Z_]*\)=\(.*\)/\1="\2"/p' /etc/kvorum/backup.env)"
     eval "env -i \"\$PROGRAM\" $arguments"
+    return
+  elif [ "$unit" = kvorum-backup-follow ]; then
+    # As Restart=always does.
+    eval "until env -i \"\$PROGRAM\" $arguments; do sleep 0.5; done" >>"$TOP/$HOST.backup-log" 2>&1 &
     return
   fi
   if [ "$1" = restart ]; then
@@ -90,5 +94,6 @@ for host in "${hosts[@]}"; do
   until kvorum health --ready -h "$host"; do sleep 0.1; done
 done
 on 10.0.0.1 'systemctl start kvorum-backup'
+until grep -q 'stored the base' "$TOP/10.0.0.1.backup-log"; do sleep 0.1; done
 eval "$(cat ../more)"
 on 10.0.0.2 'source ../restart'

@@ -87,6 +87,12 @@ impl Options {
         }
     }
 
+    /// Adds to the extra arguments.
+    pub(crate) fn more_args(mut self, words: &str) -> Options {
+        self.args.extend(words.split_whitespace().map(String::from));
+        self
+    }
+
     /// Sets the extra arguments, separated by spaces.
     pub(crate) fn args(self, words: &str) -> Options {
         let args = words.split_ascii_whitespace().map(str::to_owned).collect();

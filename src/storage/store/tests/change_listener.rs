@@ -59,7 +59,13 @@ fn read_all(store: &Store, now: UnixMs) -> Copy {
 }
 
 /// Changes some keys in one of the ways that a node does, and names it.
-fn step(store: &Store, peer: &Store, count: usize, now: UnixMs, rng: &mut Rng) -> &'static str {
+pub(super) fn step(
+    store: &Store,
+    peer: &Store,
+    count: usize,
+    now: UnixMs,
+    rng: &mut Rng,
+) -> &'static str {
     let (vnode, out) = (VNODES[rng.usize(..2)], &mut BytesMut::new());
     let key = &format!("plain:{}", rng.usize(..count)).into_bytes();
     let expire = [Expire::Clear, Expire::At(UnixMs(now.0 + rng.u64(1..9_000)))][rng.usize(..2)];

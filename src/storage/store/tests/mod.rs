@@ -2,6 +2,7 @@
 
 pub(super) mod block;
 mod change_listener;
+mod change_tracker;
 pub(super) mod expire;
 pub(super) mod flush_marker;
 pub(crate) mod in_place;
