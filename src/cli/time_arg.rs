@@ -87,11 +87,12 @@ fn parse_civil_time(
             }
         },
     };
-    let (day, clock) = text
-        .split_once([' ', 'T', 't'])
-        .filter(|_| !text.to_lowercase().starts_with(['t', 'y']))
-        .or_else(|| text.split_once(' '))
-        .unwrap_or(if text.contains(':') { ("", text) } else { (text, "") });
+    let is_joined = text.starts_with(|first: char| first.is_ascii_digit());
+    let (day, clock) = match text.split_once(|it| it == ' ' || is_joined && "Tt".contains(it)) {
+        Some(parts) => parts,
+        None if text.contains(':') => ("", text),
+        None => (text, ""),
+    };
     let today = now.to_zoned_datetime(zone.clone()).date();
     let date = match &*day.to_lowercase() {
         "" | "today" => Ok(today),

@@ -25,7 +25,7 @@
 //! change_observer     the one place that sees each change of a key
 //! point_in_time       reading all keys as they were at one instant
 //! change_tracker      the names of the keys that have changed since a follower's last round
-//! name_set            their sets
+//! name_set            the sets that hold those names
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
 //! defrag              moving keys out of sparse pages

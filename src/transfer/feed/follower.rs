@@ -10,6 +10,7 @@ use kvorum_runtime::time::Instant;
 
 use super::connection::{FeedConnection, NODE_LOST, RoundStart, RoundSummary};
 use super::{FollowerKind, Setback};
+use crate::printable;
 use crate::report::{TransferReport, counted};
 use crate::stop_request::StopRequest;
 use crate::target::{OUTAGE_MAX, TargetCluster};
@@ -164,7 +165,7 @@ impl<'a> Follower<'a> {
     fn store_round(&mut self, feed: &mut FeedConnection) -> io::Result<RoundSummary> {
         let start = feed.begin_round()?;
         for warning in start.catalog.warnings.iter().filter(|it| !self.warnings.contains(it)) {
-            self.report.notice(&format!("warning: {}", crate::printable(warning)));
+            self.report.notice(&format!("warning: {}", printable(warning)));
         }
         self.warnings.clone_from(&start.catalog.warnings);
         let asked_at = start.asked_at;
@@ -190,7 +191,7 @@ impl<'a> Follower<'a> {
                         return Err(why);
                     }
                 }
-                // An operator is waiting for the first round, and for the last.
+                // An export that cannot begin is refused; a backup is a service, and waits.
                 Some(Setback::Retry(_))
                     if self.synced_at.is_none() && self.kind == FollowerKind::Export =>
                 {

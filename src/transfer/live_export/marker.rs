@@ -25,6 +25,10 @@ use crate::{now_ms, parse_number, printable};
 
 pub(super) const NAME: &[u8] = EXPORT_MARKER.as_bytes();
 
+pub(super) fn is_marker(database: u64, name: &[u8]) -> bool {
+    database == 0 && name == NAME
+}
+
 /// The hash, as the target has it.
 pub(super) struct FoundMarker {
     cluster: Vec<u8>,
@@ -67,7 +71,7 @@ impl ExportMarker {
         &mut self,
         found: Option<&FoundMarker>,
         start: &RoundStart,
-        (has_keys, replaces): (bool, bool),
+        (has_data, replaces): (bool, bool),
     ) -> io::Result<()> {
         let is_first = self.history.is_empty();
         if !is_first && !start.history.contains(&self.history) {
@@ -95,13 +99,13 @@ impl ExportMarker {
                 )));
             }
             // Clients may have moved there since.
-            None if has_keys && !is_first => {
+            None if has_data && !is_first => {
                 return Err(io::Error::other(format!(
                     "the target has keys, and has lost the hash {EXPORT_MARKER}, so it is left as \
                      it is; if no client uses it, run the export again with --replace"
                 )));
             }
-            None if has_keys && !replaces => {
+            None if has_data && !replaces => {
                 return Err(io::Error::other(format!(
                     "the target has keys or functions, but not the hash {EXPORT_MARKER} of a running export; \
                      --replace overwrites them, and deletes those that the cluster lacks"

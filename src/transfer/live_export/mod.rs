@@ -11,6 +11,7 @@
 
 mod marker;
 mod primary;
+mod target_scan;
 mod writer;
 
 use std::io;
@@ -18,12 +19,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use kvorum_base::limits::KEY_SIZE_MAX;
 use kvorum_base::restore_marker::EXPORT_MARKER;
 use kvorum_rdb::file::KeyHeader;
 use kvorum_rdb::value::RdbValue;
-use kvorum_ring::database::Database;
-use kvorum_runtime::time::Instant;
 
 use crate::backup::catalog::format_time;
 use crate::feed::connection::{FeedConnection, RoundStart, RoundSummary};
@@ -37,21 +35,14 @@ use crate::stop_request::StopRequest;
 use crate::target::TargetCluster;
 use crate::{describe_key, now_ms};
 
-use marker::ExportMarker;
+use marker::{ExportMarker, is_marker};
 use primary::{ExportItem, Primary, as_retry};
+use target_scan::TargetScan;
 use writer::TargetWriter;
 
 /// A round of up to so many bytes is one transaction. Others are written in batches.
 const TRANSACTION_SIZE_MAX: usize = 64 << 20;
 const BATCH_SIZE: usize = 512 << 10;
-
-/// The bytes of names that the cluster is asked about at once.
-const RECHECK_SIZE: usize = 64 << 10;
-
-/// A scan of the target stops for a round after so many deletions, or this long, so that the names
-/// fit in the sources' memory.
-const SCAN_DELETIONS_MAX: u64 = 10_000;
-const SCAN_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A target whose clock is further ahead of the cluster's gets a warning.
 const CLOCK_LEAD_MAX_MS: i64 = 2_000;
@@ -149,11 +140,8 @@ impl ServerExport<'_> {
         let primary = writer.primary_of(marker::NAME)?;
         let (found, is_emptied) =
             (primary.watch_marker()?, is_own_cluster && primary.count_keys()? == 0);
-        self.marker.admit(
-            found.as_ref(),
-            start,
-            ((keys > 0 || has_libraries) && !is_emptied, self.options.replaces),
-        )?;
+        let has_data = (keys > 0 || has_libraries) && !is_emptied;
+        self.marker.admit(found.as_ref(), start, (has_data, self.options.replaces))?;
         if found.is_none() && self.complete_ms.is_none() && keys > start.keys {
             report.notice(&format!(
                 "warning: the target has {}, and the cluster only {}; if an import has broken \
@@ -168,7 +156,8 @@ impl ServerExport<'_> {
         writer.flush(&mut self.marker, None).map(|()| keys > 0)
     }
 
-    /// Writes the base or round that has begun. The first `atomic_size` bytes wait for the rest.
+    /// Writes the base or round that has begun. The first `atomic_size` bytes wait for the rest;
+    /// a base has none.
     fn write_keys(
         &mut self,
         (writer, feed): (&mut TargetWriter, &mut FeedConnection),
@@ -180,7 +169,7 @@ impl ServerExport<'_> {
         writer.queue_libraries(&start.catalog.libraries);
         let mut write = |key: KeyHeader, value: Option<RdbValue<'static>>| {
             match value {
-                _ if key.database == 0 && key.name == marker::NAME => {}
+                _ if is_marker(key.database, &key.name) => {}
                 Some(value) if is_base => {
                     report.count_key(value.type_name());
                     report.advance_unseen(1);
@@ -249,7 +238,7 @@ impl ServerExport<'_> {
         feed: &mut FeedConnection,
     ) -> io::Result<()> {
         let mut delete = |key: KeyHeader, value: Option<RdbValue<'static>>| {
-            if value.is_none() && (key.database != 0 || key.name != marker::NAME) {
+            if value.is_none() && !is_marker(key.database, &key.name) {
                 writer.queue_deletion(key.database, &key.name)?;
             }
             if writer.waiting_size() > BATCH_SIZE {
@@ -271,11 +260,21 @@ impl ServerExport<'_> {
         let addresses = Vec::from_iter(writer.primaries.iter().map(|it| it.shard.address.clone()));
         let mut scan = TargetScan::new();
         for address in addresses {
-            let (mut connection, mut failure) =
-                (self.server.connect(&address).map_err(as_retry)?, None);
+            let mut connection = self.server.connect(&address).map_err(as_retry)?;
+            let mut check_page = |database, names: &[Bytes]| {
+                scan.add((writer, feed), database, names)?;
+                let seen = counted(scan.seen, "key");
+                report.show_status(|_| format!("looking for other keys: {seen} seen"));
+                if scan.is_round_due() {
+                    self.apply_round((writer, feed), report)?;
+                    scan.on_round();
+                }
+                Ok(())
+            };
+            // Only a failure of the scan itself is one of the connection.
+            let mut failure: Option<io::Error> = None;
             let scanned = for_each_page(&mut connection, |_, database, names| {
-                let checked = self.check_keys((writer, feed), &mut scan, (database, names), report);
-                checked.map_err(|why| failure.insert(why).kind().into())
+                check_page(database, names).map_err(|why| failure.insert(why).kind().into())
             });
             failure.map_or(scanned.map_err(as_retry), Err)?;
         }
@@ -289,81 +288,19 @@ impl ServerExport<'_> {
         self.flush(writer, None, report)
     }
 
-    fn check_keys(
+    /// Applies a round while the target is still incomplete.
+    fn apply_round(
         &mut self,
         (writer, feed): (&mut TargetWriter, &mut FeedConnection),
-        scan: &mut TargetScan,
-        (database, names): (u64, &[Bytes]),
         report: &mut TransferReport,
     ) -> io::Result<()> {
-        if database != scan.database || scan.size >= RECHECK_SIZE {
-            scan.recheck(feed)?;
-            scan.database = database;
-        }
-        let has_database = Database::selectable().any(|it| u64::from(it.0) == database);
-        for name in names.iter().filter(|name| database != 0 || **name != marker::NAME) {
-            if has_database && name.len() <= KEY_SIZE_MAX {
-                scan.size += name.len() + 1;
-                scan.names.push(name.clone());
-            } else {
-                writer.queue_deletion(database, name)?;
-            }
-        }
-        scan.count += names.len() as u64;
-        report.show_status(|_| {
-            format!("looking for other keys: {} seen", counted(scan.count, "key"))
-        });
-        if scan.missing - scan.deleted >= SCAN_DELETIONS_MAX
-            || scan.round_at.elapsed() > SCAN_TIME_MAX
-        {
-            match feed.begin_round() {
-                Ok(start) => {
-                    self.write_keys((writer, feed), &start, BATCH_SIZE, report)?;
-                    self.flush(writer, None, report).and_then(|()| feed.confirm())?;
-                }
-                // The names stay for the next one.
-                Err(why) if matches!(Setback::of(&why), Some(Setback::Unavailable(_))) => {}
-                Err(why) => return Err(why),
-            }
-            (scan.deleted, scan.round_at) = (scan.missing, Instant::now());
-        }
-        Ok(())
-    }
-}
-
-/// The progress of a scan of the target.
-struct TargetScan {
-    /// The names that the cluster has yet to check, their database and their bytes.
-    names: Vec<Bytes>,
-    database: u64,
-    size: usize,
-    count: u64,
-    /// The keys that the cluster lacks: in all, and up to the last round.
-    missing: u64,
-    deleted: u64,
-    round_at: Instant,
-}
-
-impl TargetScan {
-    fn new() -> TargetScan {
-        let round_at = Instant::now();
-        TargetScan {
-            names: Vec::new(),
-            database: 0,
-            size: 0,
-            count: 0,
-            missing: 0,
-            deleted: 0,
-            round_at,
-        }
-    }
-
-    fn recheck(&mut self, feed: &mut FeedConnection) -> io::Result<()> {
-        if !self.names.is_empty() {
-            self.missing += feed.recheck(self.database, &std::mem::take(&mut self.names))?;
-        }
-        self.size = 0;
-        Ok(())
+        let start = match feed.begin_round() {
+            // The names stay for the next one.
+            Err(why) if matches!(Setback::of(&why), Some(Setback::Unavailable(_))) => return Ok(()),
+            start => start?,
+        };
+        self.write_keys((writer, feed), &start, BATCH_SIZE, report)?;
+        self.flush(writer, None, report).and_then(|()| feed.confirm())
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::io;
 
+use kvorum_net::resp_connection::put_request;
 use kvorum_rdb::encode::{clamp_field_deadlines, drop_active_times};
 use kvorum_rdb::file::KeyHeader;
 use kvorum_rdb::value::RdbValue;
@@ -14,7 +15,7 @@ use super::marker::{self, ExportMarker};
 use super::primary::{ExportItem, Primary, Rejection, as_retry};
 use crate::feed::Setback;
 use crate::key_scan::drop_repeated_entries;
-use crate::source::LiveServer;
+use crate::source::{LiveServer, Shard};
 
 /// The connections to a target. After an error it must be dropped.
 pub(super) struct TargetWriter {
@@ -32,7 +33,7 @@ impl TargetWriter {
             let node = nodes.iter().find(|node| node.shard.address == *address);
             node.map(|node| (node.id.clone(), node.epoch))
         };
-        let open = |shard: crate::source::Shard| {
+        let open = |shard: Shard| {
             let identity = identity_of(&shard.address);
             Primary::open(server, shard, identity)
         };
@@ -159,7 +160,7 @@ impl TargetWriter {
         let primary = self.primary_of(marker::NAME)?;
         marker.check(primary.watch_marker()?.as_ref())?;
         let mut request = Vec::new();
-        kvorum_net::resp_connection::put_request(&mut request, &[b"UNLINK", marker::NAME]);
+        put_request(&mut request, &[b"UNLINK", marker::NAME]);
         primary.commit(&request).map(drop)
     }
 }
