@@ -143,17 +143,17 @@ impl<'a> Follower<'a> {
             None => why,
         })?;
         loop {
-            let (is_last, began) = (self.stop.is_requested(), Instant::now());
+            let is_last = self.stop.is_requested();
             let summary = self.retry(&mut |follower| follower.store_round(feed))?;
             let Some(interval) = self.interval.filter(|_| !is_last) else {
                 return self.finish(feed).map(|()| None);
             };
-            self.announce(&summary, began.elapsed() > interval);
+            let took = self.synced_at.map(|at| at.elapsed()).unwrap_or_default();
+            self.announce(&summary, took > interval);
             if let Some(reason) = self.sink.reason_for_base() {
                 self.stop.set_possible(false);
                 return Ok(Some(reason));
             }
-            let took = began.elapsed();
             let pause = interval.saturating_sub(took).max((PAUSE_FACTOR * took).min(PAUSE_MAX));
             let resume_at = Instant::after(pause);
             while Instant::now() < resume_at && !self.stop.is_requested() {

@@ -107,8 +107,9 @@ impl ExportMarker {
             }
             None if has_data && !replaces => {
                 return Err(io::Error::other(format!(
-                    "the target has keys or functions, but not the hash {EXPORT_MARKER} of a running export; \
-                     --replace overwrites them, and deletes those that the cluster lacks"
+                    "the target has keys or functions, but not the hash {EXPORT_MARKER} of a \
+                     running export; --replace overwrites them, and deletes those that the \
+                     cluster lacks"
                 )));
             }
             None => {}

@@ -329,7 +329,10 @@ impl FeedSink for ServerExport<'_> {
             let leads_ms = writer.primaries.iter().map(|it| it.clock_lead_ms - cluster_lead_ms);
             if let Some(lead_ms) = leads_ms.max().filter(|lead_ms| *lead_ms > CLOCK_LEAD_MAX_MS) {
                 let seconds = lead_ms / 1_000;
-                let text = format!("warning: the target's clock is {seconds} s ahead, so keys expire that much earlier there");
+                let text = format!(
+                    "warning: the target's clock is {seconds} s ahead, so keys expire that much \
+                     earlier there"
+                );
                 report.notice(&text);
                 report.remark(text);
             }

@@ -131,7 +131,8 @@ impl TargetWriter {
         self.primaries.iter_mut().try_for_each(|it| it.send_each().and(it.receive_each().map(drop)))
     }
 
-    /// Runs the waiting requests. With `complete_ms`, the target then equals the round of that time.
+    /// Runs the waiting requests. With `complete_ms`, the target then equals the round of that
+    /// time.
     pub(super) fn flush(
         &mut self,
         marker: &mut ExportMarker,
