@@ -275,7 +275,9 @@ groups:
             See why `kvorum backup` fails: `journalctl -u kvorum-backup`, or the log of the CronJob.
 
       - alert: KvorumBackupBehind
-        expr: time() - (max by (job) (kvorum_last_backup_round_timestamp_seconds) > 0) > 600
+        expr: >-
+          time() - max by (job) (kvorum_last_backup_round_timestamp_seconds) > 600
+          and quantile by (job) (0.5, kvorum_last_backup_round_timestamp_seconds) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -284,7 +286,9 @@ groups:
             Later moments cannot be restored. See why: `journalctl -u kvorum-backup-follow`.
 
       - alert: KvorumExportBehind
-        expr: time() - (max by (job) (kvorum_last_export_round_timestamp_seconds) > 0) > 600
+        expr: >-
+          time() - max by (job) (kvorum_last_export_round_timestamp_seconds) > 600
+          and quantile by (job) (0.5, kvorum_last_export_round_timestamp_seconds) > 0
         for: 1m
         labels: {severity: warning}
         annotations:

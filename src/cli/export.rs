@@ -1,8 +1,6 @@
 //! `kvorum export`: writes the whole cluster as one RDB file, or to a running server.
 
-use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -16,10 +14,9 @@ use kvorum_transfer::source::LiveServer;
 
 use super::EXIT_USAGE;
 use super::client::node_args;
-use super::client_tls::connector_from_flags;
-use super::confirmation::{prompt, yes_arg};
 use super::output_file::write_to;
 use super::progress::{ConsoleProgress, discover_cluster};
+use super::server_url::TARGET;
 use super::stop_signals::stop_on_signal;
 use super::time_arg::every_arg;
 
@@ -33,14 +30,6 @@ A running server is made equal to the cluster. With --follow, wait for \"in sync
 
 The cluster's password is taken from KVORUM_CLI_PASSWORD, and the server's from the URL or REDISCLI_AUTH.";
 
-/// The flags for a `rediss://` target: name, value and help.
-const TARGET_TLS_FLAGS: [(&str, &str, &str); 4] = [
-    ("target-cacert", "FILE", "The authorities to trust, instead of the system's"),
-    ("target-cert", "FILE", "The client certificate"),
-    ("target-key", "FILE", "Its private key"),
-    ("target-sni", "NAME", "The name that the target's certificate must have, if not its host"),
-];
-
 /// The flags that need a URL: name and help.
 const SERVER_FLAGS: [(&str, &str); 3] = [
     ("follow", "Keep the server up to date until Ctrl-C or SIGTERM"),
@@ -52,6 +41,8 @@ const SERVER_FLAGS: [(&str, &str); 3] = [
 pub(super) fn export_command() -> Command {
     let file = Arg::new("file").value_name("FILE").value_parser(value_parser!(PathBuf));
     let server = Arg::new("for").long("for").value_name("SERVER").value_parser(["redis", "valkey"]);
+    let set_aside =
+        Arg::new("set-aside").long("set-aside").value_name("DIR").default_value("kvorum-export");
     Command::new("export")
         .about("Write all data of the cluster to one RDB file, or to a running Redis or Valkey")
         .after_help(AFTER_HELP)
@@ -66,28 +57,27 @@ pub(super) fn export_command() -> Command {
             }),
         )
         .arg(every_arg("1s"))
-        .arg(yes_arg())
+        .arg(set_aside.value_parser(value_parser!(PathBuf)).help(
+            "Where a copy is kept of each key that the server loses because the cluster lacks it",
+        ))
         .args(node_args("The host of any node"))
-        .args(TARGET_TLS_FLAGS.map(|(name, value, help)| {
-            Arg::new(name).long(name).value_name(value).help(help).help_heading("TLS of the target")
-        }))
+        .args(TARGET.tls_args())
 }
 
 /// Runs `kvorum export`.
 pub(super) fn run_export(flags: &ArgMatches) -> ExitCode {
     let path: &PathBuf = flags.get_one("file").expect("it is required");
     let url = path.to_string_lossy();
-    let has_tls_flags = TARGET_TLS_FLAGS.iter().any(|(name, ..)| flags.contains_id(name));
     let server = if url.contains("://") {
-        let password = std::env::var_os("REDISCLI_AUTH").map(OsString::into_vec);
-        let tls = has_tls_flags.then(|| connector_from_flags(flags, "target-"));
-        LiveServer::parse(&url, password.filter(|it| !it.is_empty()), tls)
-    } else if has_tls_flags || SERVER_FLAGS.iter().any(|(name, _)| flags.get_flag(name)) {
+        TARGET.parse(&url, flags)
+    } else if TARGET.has_tls_flags(flags)
+        || SERVER_FLAGS.iter().any(|(name, _)| flags.get_flag(name))
+    {
         Err("these flags need a redis:// URL in place of the file")
     } else {
         return export_file(path, flags);
     };
-    match server.map(|server| export_server(&server.into_target(), flags)) {
+    match server.map(|server| export_server(&server, flags)) {
         Ok(Ok(())) => ExitCode::SUCCESS,
         Ok(Err(why)) => {
             ConsoleProgress::new().clear();
@@ -104,9 +94,9 @@ pub(super) fn run_export(flags: &ArgMatches) -> ExitCode {
 fn export_server(server: &LiveServer, flags: &ArgMatches) -> io::Result<()> {
     let display = Box::new(ConsoleProgress::new());
     let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
-    report.confirm = prompt(flags);
     let interval = flags.get_one("every").copied().filter(|_| flags.get_flag("follow"));
-    let options = ExportOptions { replaces: flags.get_flag("replace"), interval };
+    let set_aside: &PathBuf = flags.get_one("set-aside").expect("it has a default");
+    let options = ExportOptions { set_aside, replaces: flags.get_flag("replace"), interval };
     let stop = stop_on_signal("cutting over")?;
     let mut cluster = discover_cluster(flags, "kvorum-export")?;
     export_to_server(&mut cluster, server, options, &stop, &mut report)?;

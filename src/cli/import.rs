@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::{self, ExitCode};
 use std::sync::Arc;
@@ -21,9 +20,9 @@ use kvorum_transfer::verify::verify;
 
 use super::EXIT_USAGE;
 use super::client::node_args;
-use super::client_tls::connector_from_flags;
 use super::confirmation::{prompt, yes_arg};
 use super::progress::{ConsoleProgress, discover_cluster};
+use super::server_url::SOURCE;
 use super::stop_signals::{
     after_last_part, complete_key_on_signal, exit_on_signal, listen_for_signals,
 };
@@ -32,14 +31,6 @@ const CLIENT_NAME: &str = "kvorum-import";
 
 const SOURCE_HELP: &str = "An RDB file or an append-only file, also gzipped; - for standard input; \
     an appendonlydir; or redis://[[USER]:PASSWORD@]HOST[:PORT], with TLS rediss://";
-
-/// The flags for a `rediss://` source: name, value and help.
-const SOURCE_TLS_FLAGS: [(&str, &str, &str); 4] = [
-    ("source-cacert", "FILE", "The authorities to trust, instead of the system's"),
-    ("source-cert", "FILE", "The client certificate"),
-    ("source-key", "FILE", "Its private key"),
-    ("source-sni", "NAME", "The name that the source's certificate must have, if not its host"),
-];
 
 const AFTER_HELP: &str = "A snapshot replaces the keys of the same name, and leaves the others. An append-only file and --follow need an empty cluster.
 
@@ -71,20 +62,15 @@ pub(super) fn import_command() -> Command {
                 .value_parser(value_parser!(PathBuf))
                 .help("Where --follow keeps the snapshot, the commands to apply, and its state"),
         )
-        .args(SOURCE_TLS_FLAGS.map(|(name, value, help)| {
-            Arg::new(name).long(name).value_name(value).help(help).help_heading("TLS of the source")
-        }))
+        .args(SOURCE.tls_args())
 }
 
 /// Runs `kvorum import`.
 pub(super) fn run_import(flags: &ArgMatches) -> ExitCode {
     let source: &OsString = flags.get_one("source").expect("it is required");
     let text = source.to_string_lossy();
-    let password = std::env::var_os("REDISCLI_AUTH").map(OsString::into_vec);
-    let has_tls_flags = SOURCE_TLS_FLAGS.iter().any(|(name, ..)| flags.contains_id(name));
-    let tls = has_tls_flags.then(|| connector_from_flags(flags, "source-"));
     let live = match text.contains("://") {
-        true => LiveServer::parse(&text, password.filter(|it| !it.is_empty()), tls).map(Some),
+        true => SOURCE.parse(&text, flags).map(Some),
         false if flags.get_flag("follow") || flags.get_flag("verify") => {
             Err("--follow and --verify need a redis:// URL")
         }

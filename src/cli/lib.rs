@@ -42,6 +42,7 @@ mod restart;
 mod restore;
 mod scrub;
 pub mod serve;
+mod server_url;
 mod setup;
 mod status;
 mod stop_signals;

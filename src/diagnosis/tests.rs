@@ -276,6 +276,8 @@ fn fewer_members_than_n_are_a_warning_once_there_were_peers() {
 fn follower_is_late_only_if_no_member_knows_a_recent_round() {
     let mut facts = three();
     report(&mut facts, 1).round_ages_s = [Some(3_000), Some(601)];
+    assert_eq!(kinds(&facts), [], "the others know that both have ended");
+    report(&mut facts, 3).round_ages_s = [Some(3_000), Some(700)];
     assert_eq!(kinds(&facts), [ProblemKind::FollowerBehind; 2]);
     report(&mut facts, 2).round_ages_s = [Some(5), None];
     let summaries = Vec::from_iter(diagnose(&facts).into_iter().map(|it| it.summary));

@@ -87,8 +87,11 @@ fn open_ports(facts: &ClusterFacts) -> impl Iterator<Item = Problem> {
 
 /// The tool whose rounds are at `index` of a report's ages has neither stored one lately, nor ended.
 fn late_follower(facts: &ClusterFacts, index: usize, tool: &str, effect: &str) -> Option<Problem> {
-    let age_s = facts.reports().filter_map(|(_, report)| report.round_ages_s[index]).min()?;
-    (age_s > ROUND_AGE_MAX_S).then(|| {
+    let ages_s =
+        Vec::from_iter(facts.reports().filter_map(|(_, report)| report.round_ages_s[index]));
+    let age_s = *ages_s.iter().min()?;
+    // A member that was down has missed its end.
+    (age_s > ROUND_AGE_MAX_S && 2 * ages_s.len() >= facts.reports().count()).then(|| {
         let summary =
             format!("`kvorum {tool} --follow` has stored no round for {} minutes.", age_s / 60);
         let problem = Problem::new(ProblemKind::FollowerBehind, Severity::Warning, summary);

@@ -56,8 +56,7 @@ fn write_through(cluster: &Cluster, node: usize, keys: impl Iterator<Item = Stri
 
 /// Each round fails or brings back a node, and begins a backup at once.
 fn check_backups_while_nodes_fail(options: Options) {
-    let mut cluster =
-        Cluster::with(options.together().more_args("--uncertain-closes no --vnodes 16"));
+    let mut cluster = Cluster::with(options.together().args("--uncertain-closes no --vnodes 16"));
     cluster.await_settled();
     until("the cluster serves", WITHIN, || call(&mut connect(&cluster, 1), "DEL none"));
     let bank = Bank::open(&mut cluster.client(1), ACCOUNTS).by_increments();

@@ -28,7 +28,7 @@ fn single_node_that_syncs_every_write_is_accepted() {
         let (setup, faults) = (Setup::eventual(1, "--appendfsync always"), [Fault::PowerCut; 3]);
         let schedule = Schedule::new(1, faults.to_vec(), &faults, 0);
         Run::new(setup, setup.launch())
-            .complete(schedule, Duration::ZERO, &Totals::default())
+            .complete(schedule, Duration::ZERO, &Totals::default(), &mut |_| Ok(()))
             .unwrap();
     });
 }

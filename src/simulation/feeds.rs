@@ -98,7 +98,7 @@ fn write(cluster: &Cluster, node: usize, words: &str) {
 /// Runs `scenario` beside a follower. Its last round must then equal a fresh backup. Returns the
 /// number of bases.
 fn follow(options: Options, scenario: impl FnOnce(&mut Cluster, &Bank, &Mutex<Stored>)) -> u32 {
-    let mut cluster = Cluster::with(options.more_args("--uncertain-closes no --vnodes 4"));
+    let mut cluster = Cluster::with(options.args("--uncertain-closes no --vnodes 4"));
     cluster.await_settled();
     write(&cluster, 1, "DEL none");
     let bank = Bank::open(&mut cluster.client(1), ACCOUNTS).by_increments();
@@ -228,6 +228,36 @@ fn follower_leaves_its_frozen_node_within_seconds() {
             await_round(stored);
             assert!(frozen_at.elapsed() < Duration::from_secs(40), "{:?}", frozen_at.elapsed());
             cluster.resume(1);
+        });
+    });
+}
+
+#[test]
+fn rounds_go_on_without_the_other_region_and_get_its_writes_later() {
+    simulate(|| {
+        let options = Options::new(4, 2, 1, 2).together().regions("eu eu us us").args("--home any");
+        follow(options, |cluster, _, stored| {
+            cluster.partition(&[1, 2], &[3, 4]);
+            write(cluster, 3, "SET far 1");
+            write(cluster, 1, "SET near 1");
+            let keys = await_round(stored);
+            assert!(keys.contains_key("near") && !keys.contains_key("far"), "{keys:?}");
+            cluster.heal();
+            until("the far write is stored", WITHIN, || {
+                await_round(stored).remove("far").ok_or_else(String::new)
+            });
+        });
+    });
+}
+
+#[test]
+fn follower_leaves_a_node_that_is_cut_off() {
+    simulate(|| {
+        follow(Options::new(3, 3, 1, 2).together(), |cluster, _, stored| {
+            cluster.partition(&[1], &[2, 3]);
+            write(cluster, 2, "SET majority 1");
+            assert!(await_round(stored).contains_key("majority"));
+            cluster.heal();
         });
     });
 }

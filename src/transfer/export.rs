@@ -44,23 +44,12 @@ pub fn export(
         for_each_page(node, |node, database, keys| {
             for (name, dumped) in keys.iter().zip(dump_keys(node, keys)?) {
                 let Some(dumped) = dumped else { continue };
-                let describe = || describe_key(database, name);
-                let mut value = dumped.value().map_err(|why| about(describe(), why))?;
-                if drop_repeated_entries(&mut value) {
-                    let what = "of the entries that share an id, only the first was exported";
-                    report.remark(format!("{}: {what}", describe()));
-                }
-                if has_listpack_edge_size(&value) {
-                    let what = "a string has a length that Redis 7.0 misreads; use Redis 8.8";
-                    report.remark(format!("warning: {}: {what} or Valkey 9", describe()));
-                }
+                let mut value =
+                    dumped.value().map_err(|why| about(describe_key(database, name), why))?;
+                adapt_value((database, name), &mut value, dialect, report);
                 if matches!(value, RdbValue::Document(_)) {
                     report
                         .remark("warning: the file has JSON documents, so it needs a JSON module");
-                }
-                clamp_field_deadlines(&mut value);
-                if dialect == Dialect::Redis {
-                    drop_active_times(&mut value);
                 }
                 let key = KeyHeader { database, name: name.to_vec(), expire_at: dumped.expire_at };
                 if is_restore_marker(&key) {
@@ -80,4 +69,25 @@ pub fn export(
         (Dialect::Redis, _) => "the file needs Redis 7.4 or later, because hash fields expire",
     });
     writer.finish()
+}
+
+/// Makes the value of a key fit for a server of this dialect, and reports what that cannot do.
+pub(super) fn adapt_value(
+    (database, name): (u64, &[u8]),
+    value: &mut RdbValue<'_>,
+    dialect: Dialect,
+    report: &mut TransferReport,
+) {
+    if drop_repeated_entries(value) {
+        let what = "of the entries that share an id, only the first was exported";
+        report.remark(format!("{}: {what}", describe_key(database, name)));
+    }
+    if has_listpack_edge_size(value) {
+        let what = "a string has a length that Redis 7.0 misreads; use Redis 8.8 or Valkey 9";
+        report.remark(format!("warning: {}: {what}", describe_key(database, name)));
+    }
+    clamp_field_deadlines(value);
+    if dialect == Dialect::Redis {
+        drop_active_times(value);
+    }
 }

@@ -150,10 +150,10 @@ impl LiveServer {
         })
     }
 
-    /// The same server, as the target of an export.
+    /// The same server, under another word in messages.
     #[must_use]
-    pub fn into_target(self) -> LiveServer {
-        LiveServer { role: "target", ..self }
+    pub fn with_role(self, role: &'static str) -> LiveServer {
+        LiveServer { role, ..self }
     }
 
     /// The address in the URL.

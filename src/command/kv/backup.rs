@@ -52,7 +52,7 @@ pub(crate) const SPEC: Spec = Spec::new(
         ..step_spec(
             "kv.backup|recheck",
             BackupStep::Recheck,
-            "Has the next round delete those of these keys that the cluster lacks; returns how many",
+            "Has the next round delete those of these keys that the cluster lacks, and returns them",
         )
     }
     .args(&[Arg::integer("database"), Arg::string("name").multiple()]),

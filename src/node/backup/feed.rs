@@ -13,11 +13,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use kvorum_base::id::{NodeId, VnodeId};
+use kvorum_base::id::NodeId;
 use kvorum_base::time::UnixMs;
-use kvorum_base::wire::Cursor;
 use kvorum_ring::database::Database;
 use kvorum_runtime::task::Task;
 use kvorum_runtime::time::Instant;
@@ -29,9 +27,6 @@ use super::run::{BackupRun, RunPurpose};
 use super::{BackupTolerance, Backups};
 use crate::cluster::capabilities::Capability;
 
-/// A member writes the time of the last backup to its disk, so it learns of few rounds that way.
-const RECORD_INTERVAL: Duration = Duration::from_secs(600);
-
 const NO_BASE: &str = "ERR the base of this feed has not been confirmed";
 
 /// A running feed. Dropping it frees the sources. Errors are reply lines.
@@ -39,13 +34,12 @@ pub struct Feed {
     backups: Arc<Backups>,
     id: u64,
     kind: FollowerKind,
-    /// The vnodes of each source of the base.
-    sources: BTreeMap<NodeId, Vec<VnodeId>>,
+    /// That of the base.
+    plan: BackupPlan,
     keepalive: Task<()>,
     /// The numbers of the last round that has begun, and that was confirmed. The base has 0.
     begun: u64,
     confirmed: Option<u64>,
-    recorded_at: Option<Instant>,
     /// The requests that tell the members of the last round.
     announcements: Vec<Task<Result<Vec<u8>, String>>>,
 }
@@ -57,7 +51,7 @@ impl Feed {
         kind: FollowerKind,
     ) -> Result<(Feed, BackupRun), String> {
         let (id, asked_at) = (fastrand::u64(..), Instant::now());
-        let plan = BackupPlan::new(&backups, BackupTolerance::Nothing).await?;
+        let plan = BackupPlan::new(&backups, BackupTolerance::OtherRegions).await?;
         let lacks_feeds = |node: &&NodeId| {
             let peer = backups.cluster.routes.index(**node);
             peer.filter(|&peer| backups.replication.is_linked(peer))
@@ -68,18 +62,16 @@ impl Feed {
         {
             return Err(format!("ERR {node} runs a release that cannot be followed; upgrade it"));
         }
-        let sources = plan.sources.clone();
-        let keepalive = backups.keep_alive(id, sources.keys().copied().collect());
-        let (begun, confirmed, recorded_at, announcements) = Default::default();
+        let keepalive = backups.keep_alive(id, plan.sources.keys().copied().collect());
+        let (begun, confirmed, announcements) = Default::default();
         let feed = Feed {
             backups,
             id,
             kind,
-            sources,
+            plan: plan.clone(),
             keepalive,
             begun,
             confirmed,
-            recorded_at,
             announcements,
         };
         let request = |vnodes| BackupRequest::Follow { id, vnodes };
@@ -92,8 +84,8 @@ impl Feed {
     /// Begins a round of the keys that have changed since the last confirmed one.
     pub async fn begin_round(&mut self) -> Result<BackupRun, String> {
         let (confirmed, asked_at) = (self.confirmed.ok_or(NO_BASE)?, Instant::now());
-        let plan = BackupPlan::new(&self.backups, BackupTolerance::Nothing).await?;
-        if plan.sources != self.sources {
+        let plan = BackupPlan::new(&self.backups, BackupTolerance::OtherRegions).await?;
+        if plan.sources != self.plan.sources {
             return Err("ERR the coordinators or leaders have changed".into());
         }
         self.begun += 1;
@@ -117,30 +109,39 @@ impl Feed {
     pub fn confirm(&mut self, run: &BackupRun) -> Result<(), String> {
         run.check_read()?;
         self.confirmed = Some(self.begun);
-        self.announcements.clear();
-        self.announce(BackupRequest::Followed(self.kind, run.began_at));
-        let is_due = self.recorded_at.is_none_or(|at| at.elapsed() >= RECORD_INTERVAL);
-        if self.kind == FollowerKind::Backup && is_due {
-            self.recorded_at = Some(Instant::now());
-            self.announce(BackupRequest::Done(run.began_at));
-        }
+        // Without waiting for a slow member.
+        let request = BackupRequest::Followed(self.kind, run.began_at);
+        let announce = |member| self.backups.spawn_request(member, request.clone());
+        self.announcements = self.backups.reachable_members().into_iter().map(announce).collect();
         Ok(())
     }
 
-    /// Adds to the next round those of these keys that the cluster lacks, and returns how many.
-    pub async fn recheck(&self, database: Database, names: &[Vec<u8>]) -> Result<u64, String> {
-        let (cluster, mut by_source) = (&self.backups.cluster, BTreeMap::<_, Vec<_>>::new());
+    /// Adds to the next round those of these keys that the cluster lacks, and returns them.
+    pub async fn recheck<'n>(
+        &self,
+        database: Database,
+        names: &'n [Vec<u8>],
+    ) -> Result<Vec<&'n [u8]>, String> {
+        let cluster = &self.backups.cluster;
+        let stored = |name: &[u8]| cluster.key_placement().stored(database, name).to_vec();
+        let mut by_source = BTreeMap::<NodeId, Vec<&[u8]>>::new();
         for name in names {
-            let stored = cluster.key_placement().stored(database, name).to_vec();
-            let vnode = cluster.vnode_of(&stored);
-            let source = self.sources.iter().find(|(_, all)| all.binary_search(&vnode).is_ok());
-            let (source, _) = source.ok_or("ERR the keyspaces have changed")?;
-            by_source.entry(*source).or_default().push(stored);
+            let source = self.plan.source_of(cluster.vnode_of(&stored(name)));
+            by_source
+                .entry(source.ok_or("ERR the keyspaces have changed")?)
+                .or_default()
+                .push(name);
         }
-        let request = |(source, keys)| (source, BackupRequest::Recheck { id: self.id, keys });
-        let replies = self.backups.ask_each(by_source.into_iter().map(request)).await;
-        let count = |reply: Vec<u8>| Cursor::new(&reply).varint().unwrap_or(0);
-        replies.into_iter().map(|(_, reply)| reply.map(count)).sum()
+        let requests = by_source.iter().map(|(source, names)| {
+            let keys = names.iter().map(|name| stored(name)).collect();
+            (*source, BackupRequest::Recheck { id: self.id, keys })
+        });
+        let (requests, mut missing) = (Vec::from_iter(requests), Vec::new());
+        for (source, flags) in self.backups.ask_each(requests.into_iter()).await {
+            let flagged = by_source[&source].iter().zip(flags?);
+            missing.extend(flagged.filter(|(_, flag)| *flag == 1).map(|(name, _)| *name));
+        }
+        Ok(missing)
     }
 
     /// Ends the feed, and tells the members that no more rounds are due.
@@ -152,19 +153,12 @@ impl Feed {
         let request = |member| (member, BackupRequest::Followed(self.kind, UnixMs(0)));
         self.backups.ask_each(self.backups.reachable_members().into_iter().map(request)).await;
     }
-
-    /// Tells the reachable members, without waiting for a slow one.
-    fn announce(&mut self, request: BackupRequest) {
-        for member in self.backups.reachable_members() {
-            self.announcements.push(self.backups.spawn_request(member, request.clone()));
-        }
-    }
 }
 
 impl Drop for Feed {
     fn drop(&mut self) {
         self.keepalive.abort();
-        for &source in self.sources.keys() {
+        for &source in self.plan.sources.keys() {
             drop(self.backups.spawn_request(source, BackupRequest::Unfollow { id: self.id }));
         }
     }

@@ -8,7 +8,6 @@ use kvorum_base::time::UnixMs;
 use kvorum_ring::key_placement::KeyPlacement;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{spawn, spawn_blocking};
-use kvorum_runtime::time::sleep;
 use kvorum_storage::store::Store;
 use kvorum_storage::store::change_tracker::{ChangeTracker, TrackerBreak};
 use kvorum_storage::store::name_set::NameBudget;
@@ -17,7 +16,7 @@ use kvorum_transfer::backup::create::SOURCE_FAILED;
 
 use super::Backups;
 use super::message::capture_of_round;
-use super::source::IDLE_MAX;
+use super::source::await_idle;
 use crate::common::clock;
 
 /// Each one costs every write a lookup of its key.
@@ -108,10 +107,10 @@ impl Backups {
         feeds.insert(id, feed.clone());
         let backups = self.clone();
         spawn(async move {
-            let is_used = |it: &Arc<FeedSource>| it.is_used.swap(false, Ordering::Relaxed);
-            while backups.feeds.lock().get(&id).is_some_and(is_used) {
-                sleep(IDLE_MAX).await;
-            }
+            await_idle(|| {
+                Some(backups.feeds.lock().get(&id)?.is_used.swap(false, Ordering::Relaxed))
+            })
+            .await;
             backups.end_feed(id).await;
         });
         Ok(feed)
@@ -140,21 +139,23 @@ impl Backups {
         }
     }
 
-    /// Adds to the next round those of these stored keys that have no value, and returns how many.
+    /// Adds to the next round those of these stored keys that have no value, and returns a
+    /// byte for each key: 1 for those.
     pub(super) async fn record_missing(
         self: &Arc<Backups>,
         id: u64,
         keys: Vec<Vec<u8>>,
-    ) -> Result<u64, String> {
+    ) -> Result<Vec<u8>, String> {
         let (trackers, backups) = (self.intact_feed(id)?.trackers(), self.clone());
         let recorded = spawn_blocking(move || {
             let now = clock::now();
-            keys.iter().try_fold(0, |count, key| {
+            let record = |key: &Vec<u8>| {
                 let vnode = backups.cluster.vnode_of(key);
                 let tracker = trackers.iter().find(|it| it.has_vnode(vnode));
                 let tracker = tracker.ok_or(std::io::ErrorKind::NotFound)?;
-                Ok(count + u64::from(tracker.record_if_missing(vnode, key, now)?))
-            })
+                tracker.record_if_missing(vnode, key, now).map(u8::from)
+            };
+            keys.iter().map(record).collect()
         });
         let me = self.cluster.id();
         recorded.await.unwrap_or_else(Err).map_err(|why| format!("ERR {me} {SOURCE_FAILED}: {why}"))

@@ -43,7 +43,7 @@ pub(super) enum BackupRequest {
     /// The reply is the values in the member's copy of this hash.
     Values(CatalogKey),
     /// As `Begin`, and collect the names of the keys that change from now on. The reply also
-    /// says whether the member has accepted a loss of keys.
+    /// has the time at which the member has last accepted a loss of keys, or 0.
     Follow {
         id: u64,
         vnodes: Vec<VnodeId>,
@@ -55,7 +55,8 @@ pub(super) enum BackupRequest {
         number: u64,
         confirmed: u64,
     },
-    /// Add to the next round those of these keys that have no value. The reply is their number.
+    /// Add to the next round those of these keys that have no value. The reply has a byte for
+    /// each key: 1 for those.
     Recheck {
         id: u64,
         keys: Vec<Vec<u8>>,

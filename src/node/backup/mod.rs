@@ -15,13 +15,13 @@ mod backlog;
 mod encoder;
 pub mod feed;
 mod feed_source;
+mod last_rounds;
 mod message;
 mod plan;
 pub mod run;
 mod source;
 
 use crate::cluster::Cluster;
-use crate::common::clock;
 use crate::engine::Engine;
 use crate::linear::LinearService;
 use crate::repair::RepairService;
@@ -37,19 +37,19 @@ use kvorum_transfer::feed::FollowerKind;
 
 use backlog::BacklogUsage;
 use feed_source::FeedSource;
+use last_rounds::LastRounds;
 use source::Capture;
 
 /// The kind of report as which the nodes send these requests.
 pub const REPORT_KIND: &[u8] = b"backup";
-
-/// A follower is forgotten after this time, when the alert for missing backups has taken over.
-const ROUND_MEMORY_MS: u64 = 27 * 3_600_000;
 
 /// What a backup may lack, rather than fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum BackupTolerance {
     /// The backup must be complete.
     Nothing,
+    /// The last writes in other regions than a source's. A feed gets them when they arrive.
+    OtherRegions,
     /// The last writes, and the keys that a restore has yet to write.
     Stale,
     /// Also the keys of which no intact copy is reachable.
@@ -68,8 +68,7 @@ pub struct Backups {
     feeds: Mutex<BTreeMap<u64, Arc<FeedSource>>>,
     backlogs: Arc<BacklogUsage>,
     last_ms: AtomicU64,
-    /// When the last stored round began, by [`FollowerKind`].
-    last_round_ms: [AtomicU64; 2],
+    last_rounds: LastRounds,
 }
 
 impl Backups {
@@ -90,7 +89,7 @@ impl Backups {
             backlogs: Arc::default(),
             last_ms,
             feeds: Mutex::default(),
-            last_round_ms: Default::default(),
+            last_rounds: LastRounds::load(&executor.engine.node_state),
         }
     }
 
@@ -102,8 +101,7 @@ impl Backups {
     /// When the last round that such a follower has stored began. `None` if it has stopped in good
     /// order, or long ago.
     pub fn last_round(&self, kind: FollowerKind) -> Option<UnixMs> {
-        let time = self.last_round_ms[kind as usize].load(Ordering::Relaxed);
-        (clock::now().0.saturating_sub(time) < ROUND_MEMORY_MS).then_some(UnixMs(time))
+        self.last_rounds.get(kind)
     }
 
     /// The ids of the histories of this node's data. A cluster that has begun again empty has others.

@@ -12,7 +12,7 @@ use super::message::{BackupRequest, CopyRank, CopyState};
 use super::{BackupTolerance, Backups};
 
 /// Where a backup reads.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct BackupPlan {
     /// The vnodes of each source.
     pub(super) sources: BTreeMap<NodeId, Vec<VnodeId>>,
@@ -45,7 +45,7 @@ impl BackupPlan {
                 None => return Err("TRYAGAIN some keys cannot be read without a leader".into()),
             }
             if group.is_none() {
-                plan.check_absent_writes(backups, vnode, tolerance)?;
+                plan.check_absent_writes(backups, (vnode, source), tolerance)?;
             }
         }
         if backups.cluster.routes.version() != version {
@@ -66,7 +66,7 @@ impl BackupPlan {
     fn check_absent_writes(
         &mut self,
         backups: &Backups,
-        vnode: VnodeId,
+        (vnode, source): (VnodeId, Option<NodeId>),
         tolerance: BackupTolerance,
     ) -> Result<(), String> {
         let routes = &backups.cluster.routes;
@@ -78,11 +78,20 @@ impl BackupPlan {
         if !routes.quorum_groups(vnode).any(may_hide_writes) {
             return Ok(());
         }
-        let (absent, replicas) =
-            (absent_replicas(backups, vnode), routes.all_replicas(vnode).len());
-        let text = format!("the last writes of some keys may be only on {}", list(&absent));
-        let has_majority = replicas.saturating_sub(absent.len()) >= majority(replicas as u8).into();
-        if !has_majority && tolerance == BackupTolerance::Nothing {
+        let absent = list(&absent_replicas(backups, vnode));
+        let text = format!("the last writes of some keys may be only on {absent}");
+        let has_majority = |group: &[MemberIndex]| {
+            group.len() - group.iter().filter(is_absent).count()
+                >= majority(group.len() as u8).into()
+        };
+        // Without a majority there either, the source may be the one that is cut off.
+        let is_own =
+            |group: &&[MemberIndex]| group.iter().any(|&it| Some(routes.node(it)) == source);
+        let is_tolerated = has_majority(routes.all_replicas(vnode))
+            || tolerance >= BackupTolerance::Stale
+            || tolerance == BackupTolerance::OtherRegions
+                && routes.quorum_groups(vnode).find(is_own).is_some_and(has_majority);
+        if !is_tolerated {
             return Err(format!("TRYAGAIN {text}; --allow-stale does without them"));
         }
         self.warnings.insert(text);

@@ -51,8 +51,8 @@ pub struct BackupRun {
     pub(super) has_unfinished_import: bool,
     /// About how many keys there are.
     pub keys: u64,
-    /// The sources of a base that have accepted a loss of keys.
-    pub damaged: Vec<NodeId>,
+    /// The sources of a base that have accepted a loss of keys, and when.
+    pub losses: Vec<(NodeId, UnixMs)>,
     /// Why acknowledged writes may be missing.
     pub warnings: BTreeSet<String>,
     /// The function libraries, for a stale backup: FUNCTION DUMP may need a majority.
@@ -108,7 +108,7 @@ impl BackupRun {
             sources: sources.into(),
             has_unfinished_import: false,
             keys: 0,
-            damaged: Vec::new(),
+            losses: Vec::new(),
             warnings,
             libraries: None,
         };
@@ -125,7 +125,7 @@ impl BackupRun {
             let reply = reply?;
             let mut at = Cursor::new(&reply);
             let keys = at.varint().unwrap_or(0);
-            run.damaged.extend((at.u8() == Ok(1)).then_some(source));
+            run.losses.extend(at.varint().ok().filter(|at| *at > 0).map(|at| (source, UnixMs(at))));
             run.keys = run.keys.saturating_add(keys);
             run.sources.retain(|&it| it != source || keys > 0 || purpose != RunPurpose::Round);
         }

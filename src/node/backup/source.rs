@@ -95,21 +95,16 @@ impl Backups {
             BackupRequest::Values(key) => reply = self.read_hash(key).await?,
             BackupRequest::Follow { id, vnodes } => {
                 reply.put_varint(self.begin_feed(id, vnodes).await?);
-                reply.put_u8(self.repair.has_accepted_loss.load(Ordering::Relaxed).into());
+                let state = self.engine.node_state.clone();
+                let accepted_at = spawn_blocking(move || state.last_accepted_loss()).await;
+                reply.put_varint(accepted_at.map_err(|why| format!("ERR {me}: {why}"))?.0);
             }
             BackupRequest::Round { id, number, confirmed } => {
                 reply.put_varint(self.begin_round(id, (number, confirmed)).await?);
             }
-            BackupRequest::Recheck { id, keys } => {
-                reply.put_varint(self.record_missing(id, keys).await?);
-            }
+            BackupRequest::Recheck { id, keys } => reply = self.record_missing(id, keys).await?,
             BackupRequest::Unfollow { id } => self.end_feed(id).await,
-            BackupRequest::Followed(kind, time) => {
-                self.last_round_ms[kind as usize].store(time.0, Ordering::Relaxed);
-                if kind == FollowerKind::Backup {
-                    self.last_ms.fetch_max(time.0, Ordering::Relaxed);
-                }
-            }
+            BackupRequest::Followed(kind, time) => self.record_round(kind, time).await,
         }
         Ok(reply)
     }
@@ -255,10 +250,10 @@ impl Backups {
         captures.insert(id, Arc::new(Capture { blocks: blocks.into(), is_used: true.into() }));
         let backups = self.clone();
         spawn(async move {
-            let is_used = |it: &Arc<Capture>| it.is_used.swap(false, Ordering::Relaxed);
-            while backups.captures.lock().get(&id).is_some_and(is_used) {
-                sleep(IDLE_MAX).await;
-            }
+            await_idle(|| {
+                Some(backups.captures.lock().get(&id)?.is_used.swap(false, Ordering::Relaxed))
+            })
+            .await;
             backups.captures.lock().remove(&id);
         });
         Ok(keys)
@@ -270,6 +265,22 @@ impl Backups {
         capture.ok_or_else(|| format!("ERR {} has restarted, or was cut off", self.cluster.id()))
     }
 
+    async fn record_round(self: &Arc<Backups>, kind: FollowerKind, time: UnixMs) {
+        let is_backup = kind == FollowerKind::Backup;
+        self.last_ms.fetch_max(if is_backup { time.0 } else { 0 }, Ordering::Relaxed);
+        if !self.last_rounds.record(kind, time) {
+            return;
+        }
+        let backups = self.clone();
+        let persist = move || backups.last_rounds.persist(kind, &backups.engine.node_state);
+        if let Err(why) = spawn_blocking(persist).await.unwrap_or_else(Err) {
+            warn!(%why, "cannot store the time of a follower's last round; a restart will forget it");
+        }
+        if is_backup {
+            self.record_backup(time).await;
+        }
+    }
+
     async fn record_backup(self: &Arc<Backups>, time: UnixMs) {
         self.last_ms.fetch_max(time.0, Ordering::Relaxed);
         let backups = self.clone();
@@ -277,6 +288,13 @@ impl Backups {
         if let Err(why) = spawn_blocking(persist).await.unwrap_or_else(Err) {
             warn!(%why, "cannot store the time of the last backup; a restart will forget it");
         }
+    }
+}
+
+/// Waits until a capture or feed is gone, or has not been used since the last call of `take_use`.
+pub(super) async fn await_idle(take_use: impl Fn() -> Option<bool>) {
+    while take_use() == Some(true) {
+        sleep(IDLE_MAX).await;
     }
 }
 

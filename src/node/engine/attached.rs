@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kvorum_base::time::UnixMs;
+use kvorum_runtime::warn;
 use kvorum_storage::compaction::snapshot::snapshot_group_log;
 use kvorum_storage::load::deferred::replay_deferred;
 use kvorum_storage::load::{RecoveryReport, recover};
@@ -17,6 +18,7 @@ use kvorum_storage::node_state::LastShutdown;
 
 use super::Engine;
 use super::maintenance::resident_bytes;
+use crate::common::clock;
 
 impl Engine {
     /// Adds the engine of a group, before it is loaded.
@@ -104,9 +106,19 @@ impl Engine {
         log.start(report.hlc_max)?;
         replay_deferred(log, &self.store, &mut report)?;
         check(&report)?;
+        if !report.corruptions.is_empty() {
+            self.record_accepted_loss();
+        }
         self.store.finish_replay();
         self.store.spill_if_needed(UnixMs(0));
         self.loading.store(false, Ordering::Release);
         self.begin_compaction()
+    }
+
+    /// Keeps an export from passing this loss of keys on to its target.
+    pub(crate) fn record_accepted_loss(&self) {
+        if let Err(why) = self.node_state.persist_last_accepted_loss(clock::now()) {
+            warn!(%why, "cannot record the accepted loss; an export will not stop for it");
+        }
     }
 }

@@ -271,6 +271,8 @@ impl StoreLoader {
             self.options.accept_damage && last.members == RaftConfig::of([self.options.node]);
         if !is_complete && !accepts_damage {
             return Err(corrupt("a segment is missing or truncated"));
+        } else if !is_complete {
+            self.node.engine.record_accepted_loss();
         }
         log.truncate_entries(end)?;
         let first = first_seal(&log)?.unwrap_or_else(|| last.clone());

@@ -25,12 +25,13 @@ use super::RepairService;
 impl RepairService {
     /// Logs damaged vnodes, and stops serving those that no other replica can restore.
     pub(crate) fn record_damage(&self, losses: &DataLoss) {
+        let mut has_accepted_loss = false;
         for &vnode in losses.damaged.range(..VnodeId(self.cluster.routes.vnodes())) {
             let is_only_replica = self.cluster.routes.all_replicas(vnode).len() == 1;
             if !is_only_replica {
                 warn!(vnode = vnode.0, "records are lost: restoring the vnode from its replicas");
             } else if self.accept_damage {
-                self.has_accepted_loss.store(true, Ordering::Relaxed);
+                has_accepted_loss = true;
                 warn!(
                     vnode = vnode.0,
                     "records are permanently lost; serving the vnode anyway because of \
@@ -44,6 +45,9 @@ impl RepairService {
                 );
                 self.engine.damaged.add(vnode);
             }
+        }
+        if has_accepted_loss {
+            self.engine.record_accepted_loss();
         }
     }
 

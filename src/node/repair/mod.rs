@@ -76,8 +76,6 @@ pub struct RepairService {
     pub gc: Arc<GcService>,
     /// Serve vnodes whose log lost records although no replica can restore them.
     accept_damage: bool,
-    /// Whether that has let it serve a vnode that lacks keys.
-    pub(crate) has_accepted_loss: AtomicBool,
     /// Whether a WAL sync is running after which a member will be recorded as absent.
     is_recording_absence: AtomicBool,
     /// The same for the end of a repair.
@@ -131,7 +129,6 @@ impl RepairService {
             hints,
             gc,
             accept_damage: options.accept_damage,
-            has_accepted_loss: false.into(),
             is_recording_absence: AtomicBool::new(false),
             is_recording_repair: AtomicBool::new(false),
             readiness: Mutex::default(),

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
+use kvorum_base::id::NodeId;
+use kvorum_base::time::UnixMs;
 use kvorum_command::spec::error::CommandError;
 use kvorum_command::spec::handler::BackupStep;
 use kvorum_command::spec::parse::{is_keyword, parse_i64};
@@ -113,7 +115,10 @@ impl BackupState {
                 let database = Database::selectable().find(|it| Some(it.0.into()) == number);
                 let database = database.ok_or("ERR DB index is out of range")?;
                 let feed = self.feed.as_ref().ok_or(NOT_RUNNING)?;
-                return feed.recheck(database, &call.args[1..]).await.map(integer);
+                let missing = feed.recheck(database, &call.args[1..]).await?;
+                return Ok(RespValue::array(
+                    missing.into_iter().map(|name| RespValue::bulk(name.to_vec())),
+                ));
             }
             BackupStep::Stop => {
                 std::mem::take(self).feed.ok_or(NOT_RUNNING)?.stop().await;
@@ -148,6 +153,7 @@ fn parse_tolerance(args: &[Vec<u8>]) -> Result<BackupTolerance, String> {
 fn describe(node: &Node, run: &BackupRun) -> RespValue {
     let words = |words: Vec<Vec<u8>>| RespValue::array(words.into_iter().map(RespValue::bulk));
     let id_text = |id: u64| RespValue::bulk(format!("{id:016x}"));
+    let loss_text = |(node, time): &(NodeId, UnixMs)| RespValue::bulk(format!("{node}@{}", time.0));
     fields([
         ("cluster", RespValue::bulk(node.cluster.topology().cluster().to_owned())),
         ("layout", RespValue::bulk(node.cluster.layout().name())),
@@ -159,7 +165,7 @@ fn describe(node: &Node, run: &BackupRun) -> RespValue {
         ("keys", integer(run.keys)),
         ("warnings", RespValue::array(run.warnings.iter().cloned().map(RespValue::bulk))),
         ("libraries", run.libraries.clone().map_or(RespValue::Null, words)),
-        ("damaged", words(run.damaged.iter().map(|node| node.to_string().into_bytes()).collect())),
+        ("losses", RespValue::array(run.losses.iter().map(loss_text))),
         ("time", integer(run.taken_at.0)),
         ("history", RespValue::array(node.backups.history_ids().into_iter().map(id_text))),
     ])

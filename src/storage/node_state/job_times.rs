@@ -1,5 +1,6 @@
-//! The files `last-backup`, `last-scrub` and `last-lost-page` in the data directory. Each has a
-//! time in Unix milliseconds. No data depends on them, so one that cannot be read counts as none: 0.
+//! The files `last-backup`, `last-scrub`, `last-lost-page`, `last-accepted-loss` and `last-TOOL-round`
+//! in the data directory. Each has a time in Unix milliseconds. No data depends on them, so one that
+//! cannot be read counts as none: 0.
 
 use std::io;
 
@@ -10,6 +11,7 @@ use super::{NodeState, read_list, replace};
 const LAST_BACKUP: &str = "last-backup";
 const LAST_SCRUB: &str = "last-scrub";
 const LAST_LOST_PAGE: &str = "last-lost-page";
+const LAST_ACCEPTED_LOSS: &str = "last-accepted-loss";
 
 impl NodeState {
     fn read_time(&self, file: &str) -> UnixMs {
@@ -24,6 +26,26 @@ impl NodeState {
     /// Stores that time.
     pub fn persist_last_backup(&self, time: UnixMs) -> io::Result<()> {
         replace(&self.dir, LAST_BACKUP, format!("{}\n", time.0))
+    }
+
+    /// When the last round began that a following `tool` has stored.
+    pub fn last_round(&self, tool: &str) -> UnixMs {
+        self.read_time(&format!("last-{tool}-round"))
+    }
+
+    /// Stores that time.
+    pub fn persist_last_round(&self, tool: &str, time: UnixMs) -> io::Result<()> {
+        replace(&self.dir, &format!("last-{tool}-round"), format!("{}\n", time.0))
+    }
+
+    /// When the node last began to serve keys although `accept-damage` had to allow that.
+    pub fn last_accepted_loss(&self) -> UnixMs {
+        self.read_time(LAST_ACCEPTED_LOSS)
+    }
+
+    /// Stores that time.
+    pub fn persist_last_accepted_loss(&self, time: UnixMs) -> io::Result<()> {
+        replace(&self.dir, LAST_ACCEPTED_LOSS, format!("{}\n", time.0))
     }
 
     /// When the last scrub ended.

@@ -79,6 +79,22 @@ impl Base {
         find().map_err(|why| about(self.changes_path().display(), why))
     }
 
+    /// The time of that moment, which takes no index.
+    fn reach(&self, until_ms: Option<u64>) -> io::Result<u64> {
+        let read = || {
+            CompleteRounds::read(
+                self.open_changes()?()?,
+                &self.catalog,
+                until_ms.unwrap_or(u64::MAX),
+            )
+        };
+        let time_ms = read().and_then(|rounds| match rounds.end {
+            RoundsEnd::Damaged(why) => Err(why),
+            _ => Ok(rounds.catalog.time_ms),
+        });
+        time_ms.map_err(|why| about(self.changes_path().display(), why))
+    }
+
     /// Verifies both files. Returns a line for an operator, and whether they are whole.
     fn check(&self, report: &mut TransferReport) -> io::Result<(String, bool)> {
         let (file, mut keys) = (File::open(&self.path)?, 0);
@@ -188,8 +204,8 @@ impl BackupHistory {
             if !other.may_reach(moment.time_ms()) {
                 continue;
             }
-            match other.moment(until_ms) {
-                Ok(found) if found.time_ms() >= base.catalog.time_ms => {
+            match other.reach(until_ms) {
+                Ok(time_ms) if time_ms >= base.catalog.time_ms => {
                     if base.history.is_some() {
                         warnings.push(format!(
                             "the times of {} and {} overlap, so a clock may have been \
@@ -198,8 +214,8 @@ impl BackupHistory {
                             base.changes_path().display(),
                         ));
                     }
-                    if found.time_ms() > moment.time_ms() {
-                        (base, moment) = (other, found);
+                    if time_ms > moment.time_ms() {
+                        (base, moment) = (other, other.moment(until_ms)?);
                     }
                 }
                 Ok(_) => {}

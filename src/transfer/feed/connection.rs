@@ -20,9 +20,6 @@ use crate::connection::{Requester, is_temporary, is_uncertain, map_field};
 use crate::describe_key;
 use crate::key_scan::libraries_of;
 
-/// How the break begins after which another node is tried.
-pub(super) const NODE_LOST: &str = "the connection to the node is lost";
-
 /// A key of a round from this size on is named when the round is slow.
 const LARGE_KEY_SIZE: u64 = 1 << 20;
 
@@ -34,8 +31,8 @@ pub struct RoundStart {
     pub(crate) keys: u64,
     /// The ids of the cluster's histories, the oldest first.
     pub(crate) history: Vec<Vec<u8>>,
-    /// The sources that have accepted a loss of keys since they started.
-    pub(crate) damaged: Vec<Vec<u8>>,
+    /// The last loss of keys that each source has accepted, as `NODE@TIME`.
+    pub(crate) losses: Vec<Vec<u8>>,
     /// It has every write that was acknowledged before this.
     pub(crate) asked_at: Instant,
 }
@@ -151,8 +148,8 @@ impl FeedConnection {
             return Err(unexpected());
         };
         catalog.time_ms = time_ms as u64;
-        let damaged = map_field(&started, "damaged").and_then(strings_of).unwrap_or_default();
-        Ok(RoundStart { catalog, keys, history, damaged, asked_at })
+        let losses = map_field(&started, "losses").and_then(strings_of).unwrap_or_default();
+        Ok(RoundStart { catalog, keys, history, losses, asked_at })
     }
 
     /// The next number of keys and their block, or `None` after the last.
@@ -203,15 +200,13 @@ impl FeedConnection {
         self.call(&[b"KV.BACKUP", b"DONE"]).map(drop)
     }
 
-    /// Has the next round delete those of these keys that the cluster lacks. Returns how many.
-    pub(crate) fn recheck(&mut self, database: u64, names: &[Bytes]) -> io::Result<u64> {
+    /// Has the next round delete those of these keys that the cluster lacks. Returns them.
+    pub(crate) fn recheck(&mut self, database: u64, names: &[Bytes]) -> io::Result<Vec<Bytes>> {
         let database = database.to_string();
         let mut args: Vec<&[u8]> = vec![b"KV.BACKUP", b"RECHECK", database.as_bytes()];
         args.extend(names.iter().map(|name| &name[..]));
-        match self.call(&args)? {
-            RespValue::Integer(count) => Ok(count as u64),
-            _ => Err(unexpected()),
-        }
+        let missing = strings_of(&self.call(&args)?).ok_or_else(unexpected)?;
+        Ok(missing.into_iter().map(Bytes::from).collect())
     }
 
     /// Tells the cluster that no more rounds are due.
@@ -253,7 +248,7 @@ impl Read for BlockStream<'_, '_> {
 }
 
 fn lost(why: io::Error) -> io::Error {
-    Setback::Break(format!("{NODE_LOST}: {why}")).into()
+    Setback::NodeLost(why.to_string()).into()
 }
 
 /// An error reply without its code, and without advice that only a single backup can follow.

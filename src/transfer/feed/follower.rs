@@ -8,7 +8,7 @@ use kvorum_base::size::format_bytes;
 use kvorum_runtime::thread::sleep;
 use kvorum_runtime::time::Instant;
 
-use super::connection::{FeedConnection, NODE_LOST, RoundStart, RoundSummary};
+use super::connection::{FeedConnection, RoundStart, RoundSummary};
 use super::{FollowerKind, Setback};
 use crate::printable;
 use crate::report::{TransferReport, counted};
@@ -119,7 +119,7 @@ impl<'a> Follower<'a> {
                 return Err(why);
             }
             self.report.notice(&format!("beginning again with all keys: {why}"));
-            if why.to_string().starts_with(NODE_LOST) {
+            if let Some(Setback::NodeLost(_) | Setback::Unavailable(_)) = Setback::of(&why) {
                 self.cluster.prefer_next_member();
             }
             self.await_stable_members();
@@ -139,8 +139,8 @@ impl<'a> Follower<'a> {
         self.report.reset_counts();
         self.report.begin_step(Some(start.keys));
         self.sink.store_base(feed, start, self.report).map_err(|why| match Setback::of(&why) {
-            Some(setback) => Setback::Break(setback.to_string()).into(),
-            None => why,
+            Some(Setback::Retry(cause)) => Setback::Break(cause.clone()).into(),
+            _ => why,
         })?;
         loop {
             let is_last = self.stop.is_requested();
@@ -187,7 +187,6 @@ impl<'a> Follower<'a> {
                     if unavailable_since.get_or_insert_with(Instant::now).elapsed()
                         > UNAVAILABLE_MAX
                     {
-                        self.cluster.prefer_next_member();
                         return Err(why);
                     }
                 }
@@ -198,7 +197,7 @@ impl<'a> Follower<'a> {
                     return Err(why);
                 }
                 Some(Setback::Retry(_)) => unavailable_since = None,
-                Some(Setback::Break(_)) | None => return Err(why),
+                Some(Setback::NodeLost(_) | Setback::Break(_)) | None => return Err(why),
             }
             if self.stop.is_requested() && began.elapsed() > UNAVAILABLE_MAX {
                 return Err(why);

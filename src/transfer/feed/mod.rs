@@ -43,6 +43,8 @@ pub enum Setback {
     Unavailable(String),
     /// The round is to be repeated, with the keys that have changed since.
     Retry(String),
+    /// The connection to the node is lost, which is a break. Another node is tried first.
+    NodeLost(String),
     /// Only a new base is certain to be right.
     Break(String),
 }
@@ -55,8 +57,12 @@ impl Setback {
 
 impl fmt::Display for Setback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Setback::Unavailable(why) | Setback::Retry(why) | Setback::Break(why)) = self;
-        f.write_str(why)
+        match self {
+            Setback::NodeLost(why) => write!(f, "the connection to the node is lost: {why}"),
+            Setback::Unavailable(why) | Setback::Retry(why) | Setback::Break(why) => {
+                f.write_str(why)
+            }
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cluster, history   the name of the cluster, and the id of its oldest history
-//! damaged            the nodes whose accepted loss of keys the target already shares
+//! losses             the losses of keys that nodes have accepted, and that the target shares
 //! state              complete: the keys are those of one round; applying, or none: of several
 //! time               the time of the last complete round
 //! run, step          which export has written last, and how often
@@ -33,7 +33,7 @@ pub(super) fn is_marker(database: u64, name: &[u8]) -> bool {
 pub(super) struct FoundMarker {
     cluster: Vec<u8>,
     history: Vec<u8>,
-    damaged: Vec<u8>,
+    losses: Vec<u8>,
     /// The run and the step.
     position: (u64, u64),
 }
@@ -45,7 +45,7 @@ impl FoundMarker {
         Some(FoundMarker {
             cluster: text("cluster")?.into(),
             history: text("history")?.into(),
-            damaged: text("damaged")?.into(),
+            losses: text("losses")?.into(),
             position: (parse_number(text("run")?)?, parse_number(text("step")?)?),
         })
     }
@@ -57,7 +57,7 @@ pub(super) struct ExportMarker {
     cluster: Vec<u8>,
     /// Empty until it has taken the target.
     history: Vec<u8>,
-    damaged: Vec<u8>,
+    losses: Vec<u8>,
     /// A later export has a higher one.
     run: u64,
     sent_step: u64,
@@ -82,12 +82,12 @@ impl ExportMarker {
         match found {
             Some(_) if replaces && is_first => {}
             Some(found) if start.history.contains(&found.history) => {
-                let known = Vec::from_iter(found.damaged.split(|&byte| byte == b' '));
-                if let Some(node) = start.damaged.iter().find(|it| !known.contains(&&it[..])) {
+                let known = Vec::from_iter(found.losses.split(|&byte| byte == b' '));
+                if let Some(loss) = start.losses.iter().find(|it| !known.contains(&&it[..])) {
                     return Err(io::Error::other(format!(
                         "{} has accepted a loss of keys, and the target may have their last \
                          copies; import them, and then pass --replace",
-                        printable(node)
+                        printable(loss.split(|&byte| byte == b'@').next().unwrap_or_default())
                     )));
                 }
             }
@@ -117,7 +117,7 @@ impl ExportMarker {
         if is_first {
             self.run = now_ms().max(found.map_or(0, |it| it.position.0.saturating_add(1)));
         }
-        (self.cluster, self.damaged) = (start.catalog.cluster.clone(), start.damaged.join(&b' '));
+        (self.cluster, self.losses) = (start.catalog.cluster.clone(), start.losses.join(&b' '));
         (self.history, self.stored_step) =
             (start.history.first().cloned().unwrap_or_default(), None);
         Ok(())
@@ -141,7 +141,7 @@ impl ExportMarker {
         let [run, step] = [self.run, self.sent_step].map(|number| number.to_string());
         let time = complete_ms.map(format_time);
         let mut args: Vec<&[u8]> =
-            vec![b"HSET", NAME, b"cluster", &self.cluster, b"damaged", &self.damaged];
+            vec![b"HSET", NAME, b"cluster", &self.cluster, b"losses", &self.losses];
         args.extend([
             b"history",
             &self.history[..],

@@ -5,16 +5,19 @@
 //! ```
 //!
 //! The target is never flushed, since it is needed most when the cluster is in trouble. A key that
-//! only the target has is deleted by a round, after the key's source has found it missing.
+//! only the target has is deleted by a round, after the key's source has found it missing, and
+//! after it is [set aside](set_aside).
 //!
 //! Invariant: while the marker says `complete`, the target equals the round of the marker's time.
 
 mod marker;
 mod primary;
+mod set_aside;
 mod target_scan;
 mod writer;
 
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +40,7 @@ use crate::{describe_key, now_ms};
 
 use marker::{ExportMarker, is_marker};
 use primary::{ExportItem, Primary, as_retry};
+use set_aside::SetAsideFile;
 use target_scan::TargetScan;
 use writer::TargetWriter;
 
@@ -49,7 +53,9 @@ const CLOCK_LEAD_MAX_MS: i64 = 2_000;
 
 /// What an export may do to its target.
 #[derive(Clone, Copy, Debug)]
-pub struct ExportOptions {
+pub struct ExportOptions<'a> {
+    /// The directory for the keys that it deletes because the cluster lacks them.
+    pub set_aside: &'a Path,
     /// Whether it overwrites keys that no export of this cluster has written.
     pub replaces: bool,
     /// The time between rounds; `None` copies once.
@@ -60,21 +66,22 @@ pub struct ExportOptions {
 pub fn export_to_server(
     cluster: &mut TargetCluster,
     server: &LiveServer,
-    options: ExportOptions,
+    options: ExportOptions<'_>,
     stop: &StopRequest,
     report: &mut TransferReport,
 ) -> io::Result<()> {
+    SetAsideFile::check_dir(options.set_aside)?;
     let writer = Some(TargetWriter::open(server)?);
-    let (marker, skipped, complete_ms, is_full, needs_batches) = Default::default();
+    let (marker, marker_process, skipped, complete_ms, room) = Default::default();
     let mut export = ServerExport {
         server,
         options,
         writer,
         marker,
+        marker_process,
         skipped,
         complete_ms,
-        is_full,
-        needs_batches,
+        room,
     };
     let sink = (FollowerKind::Export, &mut export as &mut dyn FeedSink);
     let followed = Follower::new(cluster, sink, options.interval, stop, report).run();
@@ -91,19 +98,28 @@ pub fn export_to_server(
     })
 }
 
+/// What the last attempts have shown of the target's memory.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum TargetRoom {
+    #[default]
+    Enough,
+    /// It was full, and has got the round's deletions. A transaction would take memory beside the keys.
+    Little,
+    Full,
+}
+
 struct ServerExport<'a> {
     server: &'a LiveServer,
-    options: ExportOptions,
+    options: ExportOptions<'a>,
     /// `None` after an error.
     writer: Option<TargetWriter>,
     marker: ExportMarker,
+    /// In a Redis Cluster, the id of the marker's primary and of its process at the last base.
+    marker_process: Option<(String, String)>,
     skipped: KeyList,
     /// The time of the last round that the target has equalled.
     complete_ms: Option<u64>,
-    /// Whether the last attempt has found the target full.
-    is_full: bool,
-    /// Whether it was full since the last round. A transaction takes memory beside the keys.
-    needs_batches: bool,
+    room: TargetRoom,
 }
 
 impl ServerExport<'_> {
@@ -114,7 +130,9 @@ impl ServerExport<'_> {
     ) -> io::Result<T> {
         let mut writer = self.writer.take().map_or_else(|| TargetWriter::open(self.server), Ok)?;
         let done = act(self, &mut writer);
-        self.is_full = writer.primaries.iter().any(|primary| primary.is_full);
+        if writer.primaries.iter().any(|primary| primary.is_full) {
+            self.room = TargetRoom::Full;
+        }
         let done = done.map_err(|why| match Setback::of(&why) {
             // The marker proves nothing about the other primaries.
             Some(Setback::Retry(cause)) if writer.is_cluster() => {
@@ -127,33 +145,21 @@ impl ServerExport<'_> {
     }
 
     /// Takes the target for the base `start`. Returns whether it has keys.
-    fn claim(
-        &mut self,
-        writer: &mut TargetWriter,
-        start: &RoundStart,
-        report: &mut TransferReport,
-    ) -> io::Result<bool> {
+    fn claim(&mut self, writer: &mut TargetWriter, start: &RoundStart) -> io::Result<bool> {
         let keys = writer.primaries.iter_mut().map(Primary::count_keys).sum::<io::Result<u64>>()?;
         let has_libraries = writer.primaries.iter().any(|primary| !primary.libraries.is_empty());
-        // The marker's primary may have restarted empty, while the others have this export's keys.
-        let is_own_cluster = writer.is_cluster() && self.complete_ms.is_some();
         let primary = writer.primary_of(marker::NAME)?;
-        let (found, is_emptied) =
-            (primary.watch_marker()?, is_own_cluster && primary.count_keys()? == 0);
-        let has_data = (keys > 0 || has_libraries) && !is_emptied;
+        let found = primary.watch_marker()?;
+        // The marker's primary may have restarted empty, while the others have this export's keys.
+        let process = primary.identity.as_ref().map(|(id, _)| (id.clone(), primary.run_id.clone()));
+        let both = self.marker_process.as_ref().zip(process.as_ref());
+        let has_restarted = both.is_some_and(|(old, new)| old.0 == new.0 && old.1 != new.1);
+        let has_data =
+            (keys > 0 || has_libraries) && !(has_restarted && primary.count_keys()? == 0);
         self.marker.admit(found.as_ref(), start, (has_data, self.options.replaces))?;
-        if found.is_none() && self.complete_ms.is_none() && keys > start.keys {
-            report.notice(&format!(
-                "warning: the target has {}, and the cluster only {}; if an import has broken \
-                 off, the others exist nowhere else",
-                counted(keys, "key"),
-                start.keys
-            ));
-            if !(report.confirm)("Delete the keys that the cluster lacks?") {
-                return Err(io::Error::other("cancelled, nothing was done"));
-            }
-        }
-        writer.flush(&mut self.marker, None).map(|()| keys > 0)
+        writer.flush(&mut self.marker, None)?;
+        self.marker_process = process;
+        Ok(keys > 0)
     }
 
     /// Writes the base or round that has begun. The first `atomic_size` bytes wait for the rest;
@@ -173,9 +179,9 @@ impl ServerExport<'_> {
                 Some(value) if is_base => {
                     report.count_key(value.type_name());
                     report.advance_unseen(1);
-                    writer.queue_value(key, value)?;
+                    writer.queue_value(key, value, report)?;
                 }
-                Some(value) => writer.queue_value(key, value)?,
+                Some(value) => writer.queue_value(key, value, report)?,
                 None => writer.queue_deletion(key.database, &key.name)?,
             }
             if writer.waiting_size() > atomic_size.max(BATCH_SIZE) {
@@ -258,7 +264,7 @@ impl ServerExport<'_> {
         report: &mut TransferReport,
     ) -> io::Result<()> {
         let addresses = Vec::from_iter(writer.primaries.iter().map(|it| it.shard.address.clone()));
-        let mut scan = TargetScan::new();
+        let mut scan = TargetScan::new(self.options.set_aside);
         for address in addresses {
             let mut connection = self.server.connect(&address).map_err(as_retry)?;
             let mut check_page = |database, names: &[Bytes]| {
@@ -266,6 +272,7 @@ impl ServerExport<'_> {
                 let seen = counted(scan.seen, "key");
                 report.show_status(|_| format!("looking for other keys: {seen} seen"));
                 if scan.is_round_due() {
+                    scan.missing.sync()?;
                     self.apply_round((writer, feed), report)?;
                     scan.on_round();
                 }
@@ -278,11 +285,12 @@ impl ServerExport<'_> {
             });
             failure.map_or(scanned.map_err(as_retry), Err)?;
         }
-        scan.recheck(feed)?;
-        if scan.missing > 0 {
+        scan.recheck((writer, feed))?;
+        scan.missing.sync()?;
+        if let Some(path) = scan.missing.path() {
+            let (keys, path) = (counted(scan.missing.keys, "key"), path.display());
             report.notice(&format!(
-                "deleting {} that the cluster lacks",
-                counted(scan.missing, "key")
+                "deleting {keys} that the cluster lacks; `redis-cli --pipe < {path}` brings them back"
             ));
         }
         self.flush(writer, None, report)
@@ -336,7 +344,7 @@ impl FeedSink for ServerExport<'_> {
                 report.notice(&text);
                 report.remark(text);
             }
-            let has_keys = export.claim(writer, &start, report)?;
+            let has_keys = export.claim(writer, &start)?;
             export.write_keys((writer, feed), &start, 0, report)?;
             export.flush(writer, None, report).and_then(|()| feed.confirm())?;
             if has_keys { export.delete_other_keys((writer, feed), report) } else { Ok(()) }
@@ -349,26 +357,25 @@ impl FeedSink for ServerExport<'_> {
         start: RoundStart,
         report: &mut TransferReport,
     ) -> io::Result<RoundSummary> {
-        if self.is_full {
-            let made = self.with_writer(|export, writer| {
+        if self.room == TargetRoom::Full {
+            // No WATCH covers these deletions, so after a failure their connection must be killed.
+            self.with_writer(|export, writer| {
                 writer.primaries.iter_mut().try_for_each(Primary::kill_earlier_connections)?;
                 export.make_room(writer, feed)
-            });
-            // No WATCH has covered those deletions, so the next attempt must kill their connection.
-            (self.is_full, self.needs_batches) = (made.is_err(), true);
-            made?;
+            })?;
+            self.room = TargetRoom::Little;
             return Err(Setback::Retry("the target is full; raise its maxmemory".into()).into());
         }
         self.with_writer(|export, writer| {
             writer.check_roles()?;
-            let atomic_size = if writer.is_cluster() || export.needs_batches {
+            let atomic_size = if writer.is_cluster() || export.room == TargetRoom::Little {
                 BATCH_SIZE
             } else {
                 TRANSACTION_SIZE_MAX
             };
             let summary = export.write_keys((writer, feed), &start, atomic_size, report)?;
             export.flush(writer, Some(start.catalog.time_ms), report)?;
-            (export.complete_ms, export.needs_batches) = (Some(start.catalog.time_ms), false);
+            (export.complete_ms, export.room) = (Some(start.catalog.time_ms), TargetRoom::Enough);
             Ok(summary)
         })
     }

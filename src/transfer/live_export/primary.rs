@@ -2,14 +2,17 @@
 
 use std::io;
 
+use bytes::Bytes;
+
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_net::resp_connection::{RespConnection, put_request};
 use kvorum_rdb::Dialect;
 use kvorum_resp::value::RespValue;
 
 use super::marker::{self, FoundMarker};
-use crate::connection::{Requester, info_value};
+use crate::connection::{Requester, info_value, send_transaction};
 use crate::feed::Setback;
-use crate::key_scan::libraries_of;
+use crate::key_scan::{DumpedKey, dump_keys, libraries_of};
 use crate::source::{LiveServer, Shard, cluster_nodes};
 use crate::{now_ms, parse_number, printable};
 
@@ -48,6 +51,8 @@ pub(super) struct Primary {
     /// Its id and configuration epoch, in a Redis Cluster.
     pub(super) identity: Option<(String, u64)>,
     connection: RespConnection,
+    /// Changes when its process restarts.
+    pub(super) run_id: String,
     pub(super) dialect: Dialect,
     pub(super) databases: u64,
     pub(super) argument_size_max: usize,
@@ -77,6 +82,7 @@ impl Primary {
             connection: server.connect(&shard.address).map_err(as_retry)?,
             shard,
             identity,
+            run_id: String::new(),
             dialect: Dialect::Redis,
             databases: 1,
             argument_size_max: ARGUMENT_SIZE_DEFAULT,
@@ -111,6 +117,7 @@ impl Primary {
         self.dialect = if major >= Some(9) { Dialect::Valkey } else { Dialect::Redis };
         self.evicts = field("maxmemory").is_some_and(|limit| limit != "0")
             && field("maxmemory_policy") != Some("noeviction");
+        self.run_id = field("run_id").unwrap_or_default().to_owned();
         let time_us = field("server_time_usec").and_then(|it| it.parse::<i64>().ok());
         self.clock_lead_ms = time_us.map_or(0, |time_us| time_us / 1_000 - now_ms() as i64);
         self.libraries = libraries_of(self.ask(&[b"FUNCTION", b"DUMP"])?)?;
@@ -152,7 +159,7 @@ impl Primary {
     fn check_temporary(&mut self, reply: RespValue) -> io::Result<RespValue> {
         let RespValue::Error(text) = &reply else { return Ok(reply) };
         let line = printable(text);
-        let cause = line.split_once("because of: ").map_or(&line[..], |(_, cause)| cause);
+        let cause = line.strip_prefix(EXEC_ABORT_PREFIX).unwrap_or(&line);
         let code = cause.split(' ').next().unwrap_or_default().trim_start_matches('-');
         self.is_full |= code == "OOM";
         if TEMPORARY_CODES.contains(&code) { Err(self.setback(cause)) } else { Ok(reply) }
@@ -186,6 +193,27 @@ impl Primary {
             .lines()
             .filter_map(count)
             .sum())
+    }
+
+    /// Dumps those of these keys that it has, whatever requests are waiting.
+    pub(super) fn dump(
+        &mut self,
+        database: u64,
+        names: &[Bytes],
+    ) -> io::Result<Vec<(Bytes, DumpedKey)>> {
+        let selects = database != 0;
+        if selects {
+            self.call(&[b"SELECT", database.to_string().as_bytes()])?;
+        }
+        let dumped =
+            dump_keys(&mut self.connection, names).map_err(|why| match why.to_string() {
+                text if text.contains("NOPERM") => self.error(&text),
+                text => self.setback(&text),
+            })?;
+        if selects {
+            self.call(&[b"SELECT", b"0"])?;
+        }
+        Ok(names.iter().zip(dumped).filter_map(|(name, key)| Some((name.clone(), key?))).collect())
     }
 
     /// Fails if it is no longer what the Redis Cluster had it for.
@@ -247,10 +275,8 @@ impl Primary {
     pub(super) fn commit(&mut self, last: &[u8]) -> io::Result<Vec<Rejection>> {
         self.select(0);
         self.items.push(None);
-        self.connection.send(&[b"MULTI"]);
-        self.connection.send_encoded(&std::mem::take(&mut self.requests));
-        self.connection.send_encoded(last);
-        self.connection.send(&[b"EXEC"]);
+        self.requests.extend_from_slice(last);
+        send_transaction(&mut self.connection, &std::mem::take(&mut self.requests));
         for _ in 0..=self.items.len() {
             self.receive().and_then(|reply| self.successful(reply))?;
         }

@@ -6,15 +6,15 @@
 use std::io;
 
 use kvorum_net::resp_connection::put_request;
-use kvorum_rdb::encode::{clamp_field_deadlines, drop_active_times};
 use kvorum_rdb::file::KeyHeader;
+use kvorum_rdb::payload;
 use kvorum_rdb::value::RdbValue;
-use kvorum_rdb::{Dialect, payload};
 
 use super::marker::{self, ExportMarker};
 use super::primary::{ExportItem, Primary, Rejection, as_retry};
+use crate::export::adapt_value;
 use crate::feed::Setback;
-use crate::key_scan::drop_repeated_entries;
+use crate::report::TransferReport;
 use crate::source::{LiveServer, Shard};
 
 /// The connections to a target. After an error it must be dropped.
@@ -84,21 +84,17 @@ impl TargetWriter {
         &mut self,
         key: KeyHeader,
         mut value: RdbValue<'_>,
+        report: &mut TransferReport,
     ) -> io::Result<()> {
         let primary = self.primary_of(&key.name)?;
-        drop_repeated_entries(&mut value);
-        clamp_field_deadlines(&mut value);
-        if primary.dialect == Dialect::Redis {
-            drop_active_times(&mut value);
-        }
+        adapt_value((key.database, &key.name), &mut value, primary.dialect, report);
         let dump = payload::encode(&value, primary.dialect);
         let misfit = if key.database >= primary.databases {
             format!("the target has {} database(s)", primary.databases)
         } else if dump.len() > primary.argument_size_max {
             format!("its {} bytes exceed the target's proto-max-bulk-len", dump.len())
         } else {
-            // 0 would mean no deadline.
-            let at = key.expire_at.map_or(0, |at| at.clamp(1, i64::MAX as u64)).to_string();
+            let at = deadline_argument(key.expire_at);
             let args = [b"RESTORE", &key.name[..], at.as_bytes(), &dump, b"REPLACE", b"ABSTTL"];
             primary.queue(
                 key.database,
@@ -176,4 +172,9 @@ pub(super) fn commit_step(
     let mut step = Vec::new();
     marker.put_step(complete_ms, &mut step);
     primary.commit(&step).inspect(|_| marker.on_stored())
+}
+
+/// A deadline for `RESTORE … ABSTTL`, where 0 means none.
+pub(super) fn deadline_argument(expire_at: Option<u64>) -> String {
+    expire_at.map_or(0, |at| at.clamp(1, i64::MAX as u64)).to_string()
 }

@@ -34,7 +34,7 @@ fn single_node_that_syncs_every_write_is_accepted() {
     let kinds = [Fault::PowerCut, Fault::Kill];
     let schedule = Schedule::new(1, kinds.to_vec(), &kinds, env_or("FAULT_SEED", 0));
     Run::new(setup, setup.launch())
-        .complete(schedule, duration, &totals)
+        .complete(schedule, duration, &totals, &mut |_| Ok(()))
         .unwrap_or_else(|why| panic!("{why}"));
     println!("{:#?}", totals.0.lock().unwrap());
 }

@@ -3,6 +3,7 @@
 
 mod damage;
 mod degraded;
+mod followers;
 mod linear;
 mod lost_disks;
 mod one_node;

@@ -11,7 +11,7 @@ use super::bulk_load::BulkLoad;
 use super::ledger::Ledger;
 use super::nodes::{Launch, Nodes};
 use super::schedule::{Fault, Observer, Round};
-use super::{Plan, StopOnDrop, Totals, check, consumers, workload};
+use super::{BetweenRounds, Plan, StopOnDrop, Totals, check, consumers, workload};
 
 /// How a cluster is configured.
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,6 +52,16 @@ impl fmt::Display for Setup {
 
 /// One cluster. If it fails, its logs and data directories are kept.
 pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
+    run_with(setup, plan, seed, totals, &mut |_| Ok(()))
+}
+
+pub(crate) fn run_with(
+    setup: Setup,
+    plan: &Plan,
+    seed: u64,
+    totals: &Totals,
+    between_rounds: BetweenRounds<'_>,
+) -> Result<(), String> {
     let r = if setup.is_quorum { 2 } else { 1 };
     let home = if setup.is_home_any { "--home any" } else { "" };
     let flags = format!("--n 3 --r {r} --w 2 --layout {} {home}", setup.layout());
@@ -70,6 +80,7 @@ pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Resu
         let has_streams = !setup.is_home_any
             && !nodes.request(1, "XLEN none").is_err_and(|why| why.contains("unknown"));
         let load = BulkLoad::start(&nodes)?;
+        between_rounds(&nodes)?;
 
         let (start, mut ledgers) = (Instant::now(), Vec::new());
         while schedule.must_continue(&nodes) || start.elapsed() < plan.duration {
@@ -77,6 +88,7 @@ pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Resu
             let name = format!("round {} ({round})", round.number);
             let ledger = Ledger::new(setup, round.number, round.loses_a_disk(), has_streams);
             run_round(&mut nodes, &round, &ledger, load.as_ref())
+                .and_then(|()| between_rounds(&nodes))
                 .map_err(|why| format!("{name}: {why}"))?;
             let counts = ledger.counts();
             println!("{setup}, seed {seed}, {name}: {counts:?}");

@@ -52,7 +52,7 @@ use std::time::Duration;
 use crate::platform::{Instant, thread};
 
 use conditions::Conditions;
-use nodes::Launch;
+use nodes::{Launch, Nodes};
 use schedule::{DEGRADATION, Fault, MEMBERSHIP, NETWORK, PROCESS, REGIONAL, Schedule};
 
 /// Keys with this prefix are at the level under test in every set-up.
@@ -60,6 +60,9 @@ const PREFIX: &str = "tested:";
 
 /// How long a healed cluster may take to serve, to converge or to finish a membership change.
 pub(crate) const WITHIN: Duration = Duration::from_secs(90);
+
+/// Is called when the cluster has started, and whenever it has healed after a round.
+pub(crate) type BetweenRounds<'a> = &'a mut dyn FnMut(&Nodes) -> Result<(), String>;
 
 /// What a run puts its cluster through.
 #[derive(Debug)]

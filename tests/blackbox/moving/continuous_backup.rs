@@ -151,3 +151,26 @@ fn cluster_that_has_begun_again_does_not_hide_the_backup_of_its_data() {
     fs::write(first, "").unwrap();
     fail(&cluster, &["restore", dir, "--check"], &["missing or empty"]);
 }
+
+#[test]
+fn restarted_node_remembers_a_follower_that_has_died_but_none_that_has_stopped() {
+    let (mut cluster, temp) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    for stops in [false, true] {
+        let backup = Follower::start(&cluster, &["backup", temp.path().to_str().unwrap()]);
+        if stops {
+            backup.stop(STOPPED)
+        } else {
+            drop(backup)
+        }
+        until("the time is on disk", TIMEOUT, || {
+            fs::metadata(cluster.data_dir(1).join("last-backup-round"))
+                .map_err(|why| why.to_string())
+        });
+        cluster.kill(1);
+        cluster.restart(1);
+        assert_eq!(
+            succeed(&cluster, &["status"]).contains("continuous backup: last round"),
+            !stops
+        );
+    }
+}

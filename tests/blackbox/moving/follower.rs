@@ -1,36 +1,50 @@
 //! A running `kvorum backup --follow` or `kvorum export --follow`.
 
-use std::fs;
+use std::fs::{self, File};
+use std::path::PathBuf;
 use std::process::Child;
 
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::NamedTempFile;
+use tempfile::TempDir;
 
 use super::importer::TIMEOUT;
 use crate::support::cluster::Cluster;
 use crate::support::hosts::program;
 use crate::support::poll;
 
-/// The tool's process, and its output. It is killed when dropped.
-pub(super) struct Follower {
+/// The tool's process, with a working directory that has its output. It is killed when dropped.
+pub(crate) struct Follower {
     process: Child,
-    output: NamedTempFile,
+    dir: TempDir,
 }
 
 impl Follower {
     /// Starts it at node 1, and waits until it is in sync.
     pub(super) fn start(cluster: &Cluster, args: &[&str]) -> Follower {
-        let (output, port) = (NamedTempFile::new().unwrap(), cluster.address(1).port().to_string());
-        let (file, mut command) = (output.reopen().unwrap(), program());
-        command.args(args).args(["--follow", "--every", "50ms", "--port", &port]);
-        let process = command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
-        let follower = Follower { process, output };
+        Follower::start_at(cluster.address(1).port(), args, "50ms")
+    }
+
+    pub(crate) fn start_at(port: u16, args: &[&str], every: &str) -> Follower {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, mut command) = (File::create(dir.path().join("output")).unwrap(), program());
+        command.args(args).args(["--follow", "--every", every, "--port", &port.to_string()]);
+        command.current_dir(&dir).stdout(file.try_clone().unwrap()).stderr(file);
+        let follower = Follower { process: command.spawn().unwrap(), dir };
         follower.await_output("in sync");
         follower
     }
 
-    pub(super) fn output(&self) -> String {
-        fs::read_to_string(&self.output).unwrap()
+    pub(crate) fn output(&self) -> String {
+        fs::read_to_string(self.path("output")).unwrap()
+    }
+
+    /// A file in its working directory.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub(crate) fn has_exited(&mut self) -> bool {
+        self.process.try_wait().unwrap().is_some()
     }
 
     pub(super) fn await_output(&self, text: &str) {

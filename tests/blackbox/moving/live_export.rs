@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use rustix::process::Signal;
 
@@ -54,7 +55,7 @@ fn data_moves_in_and_back_with_a_cut_over_under_a_pause() {
 }
 
 fn check_sums_at_the_target(options: Options) {
-    let (redis, cluster) = (Redis::start(""), Cluster::with(options.more_args("--vnodes 4")));
+    let (redis, cluster) = (Redis::start(""), Cluster::with(options.args("--vnodes 4")));
     cluster.await_settled();
     let bank = Bank::open(&mut cluster.client(1), 30);
     let exporter = Follower::start(&cluster, &["export", &redis.url()]);
@@ -160,7 +161,7 @@ fn key_that_the_target_cannot_hold_is_named_or_skipped() {
 }
 
 #[test]
-fn redis_cluster_follows_through_a_lost_connection_and_a_flush() {
+fn redis_cluster_follows_through_lost_connections_and_restarts() {
     let (nodes, cluster) = (Redis::cluster(["0 8000", "8001 16383"]), Cluster::start(1, 1, 1, 1));
     let url = &nodes[0].url();
     let pairs = String::from_iter((0..100).map(|number| format!(" key:{number} {number}")));
@@ -169,7 +170,10 @@ fn redis_cluster_follows_through_a_lost_connection_and_a_flush() {
     assert!(nodes.iter().all(|node| matches!(node.run("DBSIZE"), Value::Integer(30..))));
     write_and_await(&cluster, 1, "DEL key:1 key:2 key:3 key:4", url);
     for node in &nodes {
-        ["CLIENT KILL TYPE normal", "FLUSHALL"].into_iter().for_each(|words| _ = node.run(words));
+        node.run("CLIENT KILL TYPE normal");
+        write_and_await(&cluster, 1, "INCR key:5", url);
+        // It closes the connection, and begins again empty.
+        assert!(node.client().run("DEBUG RESTART").is_err());
         write_and_await(&cluster, 1, "INCR key:5", url);
     }
     exporter.stop(CUT_OVER);
@@ -238,5 +242,64 @@ fn accepted_loss_does_not_reach_the_target() {
     cluster.add_args(&["--accept-damage", "yes"]);
     cluster.restart(1);
     exporter.await_exit(false, "has accepted a loss");
+    cluster.terminate(1);
+    cluster.set_args("--segment-size 1mb");
+    cluster.restart(1);
+    fail(&cluster, &["export", &redis.url()], &["n1 has accepted a loss"]);
     assert_eq!(redis.run("DBSIZE"), Value::Integer(401));
+}
+
+#[test]
+fn redis_cluster_whose_marker_was_deleted_is_left_alone() {
+    let (nodes, cluster) = (Redis::cluster(["0 8000", "8001 16383"]), Cluster::start(1, 1, 1, 1));
+    let exporter = Follower::start(&cluster, &["export", &nodes[0].url()]);
+    let has_marker = |node: &&Redis| node.run("DBSIZE") == Value::Integer(1);
+    let (own, other): (Vec<_>, Vec<_>) = nodes.iter().partition(has_marker);
+    let is_written =
+        |key: &&str| other[0].client().call(&["SET", key, "1"]).unwrap() == Value::ok();
+    assert!(["a", "b"].iter().any(is_written));
+    own[0].run("DEL kvorum:export");
+    exporter.await_exit(false, "has lost the hash");
+    assert_eq!(other[0].run("DBSIZE"), Value::Integer(1));
+}
+
+/// Sends the only file in `dir` to a server, as the exporter advises.
+fn bring_back(dir: &Path, port: u16) {
+    let files = Vec::from_iter(fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()));
+    let [file] = &files[..] else { panic!("{files:?}") };
+    let mut cli = Command::new("redis-cli");
+    cli.args(["-p", &port.to_string(), "--pipe"]).stdin(fs::File::open(file).unwrap());
+    let output = cli.output().expect("redis-cli is installed");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn keys_that_an_import_has_missed_are_set_aside() {
+    let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    fill(&mut redis.client());
+    let (digest, dir) = (redis.run("DEBUG DIGEST"), tempfile::tempdir().unwrap());
+    let export = |dir| ["export", "--replace", "--set-aside", dir];
+    fail(&cluster, &[&export("/dev/null/x")[..], &[&redis.url()]].concat(), &["--set-aside"]);
+    assert_eq!(redis.run("DEBUG DIGEST"), digest);
+    let args = export(dir.path().to_str().unwrap());
+    assert!(succeed(&cluster, &[&args[..], &[&redis.url()]].concat()).contains("deleting 16 keys"));
+    assert_eq!(redis.run("DBSIZE"), Value::Integer(0));
+    bring_back(dir.path(), redis.port);
+    assert_eq!(redis.run("DEBUG DIGEST"), digest);
+}
+
+#[test]
+fn keys_of_an_only_replica_that_returns_empty_are_set_aside() {
+    let (redis, mut cluster) =
+        (Redis::start(""), Cluster::with(Options::new(2, 1, 1, 1).args("--vnodes 8")));
+    cluster.await_settled();
+    (0..100).for_each(|number| run_all(&mut cluster.client(1), &format!("SET key:{number} 1")));
+    let exporter = Follower::start(&cluster, &["export", &redis.url()]);
+    cluster.kill_and_wipe(2);
+    cluster.restart(2);
+    exporter.await_output("that the cluster lacks");
+    write_and_await(&cluster, 1, "DEL none", &redis.url());
+    bring_back(&exporter.path("kvorum-export"), cluster.address(1).port());
+    write_and_await(&cluster, 1, "DEL none", &redis.url());
+    assert_eq!(redis.run("DBSIZE"), Value::Integer(101));
 }

@@ -9,7 +9,7 @@ mod export;
 mod fake_source;
 mod files;
 mod follow;
-mod follower;
+pub(crate) mod follower;
 mod importer;
 mod keyspaces;
 mod live_export;

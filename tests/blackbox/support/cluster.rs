@@ -87,16 +87,17 @@ impl Options {
         }
     }
 
-    /// Adds to the extra arguments.
-    pub(crate) fn more_args(mut self, words: &str) -> Options {
-        self.args.extend(words.split_whitespace().map(String::from));
+    /// Adds extra arguments, separated by spaces. A flag replaces an earlier one of that name.
+    pub(crate) fn args(mut self, words: &str) -> Options {
+        let (words, mut is_replaced) = (Vec::from_iter(words.split_ascii_whitespace()), false);
+        self.args.retain(|word| {
+            if word.starts_with("--") {
+                is_replaced = words.contains(&word.as_str());
+            }
+            !is_replaced
+        });
+        self.args.extend(words.into_iter().map(str::to_owned));
         self
-    }
-
-    /// Sets the extra arguments, separated by spaces.
-    pub(crate) fn args(self, words: &str) -> Options {
-        let args = words.split_ascii_whitespace().map(str::to_owned).collect();
-        Options { args, ..self }
     }
 
     pub(crate) fn data_root(self, dir: &Path) -> Options {
@@ -479,7 +480,7 @@ impl Cluster {
 
     /// Replaces the extra arguments (separated by spaces) for all later starts.
     pub(crate) fn set_args(&mut self, words: &str) {
-        self.options = self.options.clone().args(words);
+        self.options.args = words.split_ascii_whitespace().map(str::to_owned).collect();
     }
 }
 

@@ -34,7 +34,7 @@ use super::conditions::Limits;
 use super::liveness::{REPLY_TIMEOUT, resume_within};
 use super::nodes::{Launch, Nodes};
 use super::schedule::{CLOCK, Fault, OUTAGE, Observer, POWER, Round, Schedule};
-use super::{PREFIX, Plan, StopOnDrop, Totals, WITHIN, eventually};
+use super::{BetweenRounds, PREFIX, Plan, StopOnDrop, Totals, WITHIN, eventually};
 
 use history::{ABSENT, History, KeySet, Step, Workload};
 use workload::{Role, Rules, Worker};
@@ -143,10 +143,20 @@ impl fmt::Display for Setup {
 }
 
 pub(crate) fn run(setup: Setup, plan: &Plan, seed: u64, totals: &Totals) -> Result<(), String> {
+    run_with(setup, plan, seed, totals, &mut |_| Ok(()))
+}
+
+pub(crate) fn run_with(
+    setup: Setup,
+    plan: &Plan,
+    seed: u64,
+    totals: &Totals,
+    between_rounds: BetweenRounds<'_>,
+) -> Result<(), String> {
     let others = [POWER, CLOCK, [Fault::Outage, Fault::Transfer]].concat();
     let schedule = plan.schedule(&setup.launch(), &others, seed).growing_by(setup.growth);
     let launch = Launch { threads_seed: seed, ..setup.launch() };
-    Run::new(setup, plan.launch(launch)).complete(schedule, plan.duration, totals)
+    Run::new(setup, plan.launch(launch)).complete(schedule, plan.duration, totals, between_rounds)
 }
 
 /// Repeats a fault until the checker has found an anomaly in each of these workloads.
@@ -211,8 +221,10 @@ impl Run {
         schedule: Schedule,
         duration: Duration,
         totals: &Totals,
+        between_rounds: BetweenRounds<'_>,
     ) -> Result<(), String> {
-        let result = self.start().and_then(|()| self.play_all(schedule, duration, totals));
+        let result =
+            self.start().and_then(|()| self.play_all(schedule, duration, totals, between_rounds));
         let entries = self.history.entries();
         entries.successes.iter().for_each(|(name, &count)| totals.add(name, count));
         totals.add("requests acknowledged", entries.acknowledged);
@@ -270,7 +282,9 @@ impl Run {
         mut schedule: Schedule,
         duration: Duration,
         totals: &Totals,
+        between_rounds: BetweenRounds<'_>,
     ) -> Result<(), String> {
+        between_rounds(&self.nodes)?;
         while schedule.must_continue(&self.nodes)
             || self.history.now() < duration
             || self.lacks_coverage()?
@@ -278,6 +292,7 @@ impl Run {
             let round = schedule.next_round(&mut self.nodes);
             let name = format!("round {} ({round})", round.number);
             let checked = self.play(&round).and_then(|sets| self.check(&sets));
+            let checked = checked.and_then(|()| between_rounds(&self.nodes));
             checked.map_err(|why| format!("{name}: {why}"))?;
             let entries = self.history.entries();
             println!(
