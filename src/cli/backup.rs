@@ -107,7 +107,14 @@ fn follow(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<()> {
     let stop = stop_on_signal("storing a last round")?;
     let mut cluster = discover_cluster(flags, "kvorum-backup")?;
     let sink = (FollowerKind::Backup, &mut backup as &mut dyn FeedSink);
-    Follower::new(&mut cluster, sink, flags.get_one("every").copied(), &stop, report).run()
+    let follower =
+        Follower::new(&mut cluster, sink, flags.get_one("every").copied(), &stop, report);
+    follower.run().map_err(|why| match why.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            io::Error::other(format!("{}: {why}; add space, or lower --keep", dir.display()))
+        }
+        _ => why,
+    })
 }
 
 fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<()> {

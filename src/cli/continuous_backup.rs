@@ -66,6 +66,12 @@ impl<'a> ContinuousBackup<'a> {
         Ok(ContinuousBackup { dir, _lock: lock, keep_days, changes: None })
     }
 
+    fn remove_old(&self, newest: &str, report: &mut TransferReport) {
+        if let Some(Err(why)) = self.keep_days.map(|days| remove_old(self.dir, newest, days)) {
+            report.notice(&format!("warning: old backups cannot be removed: {why}"));
+        }
+    }
+
     /// A name has whole seconds, and no file may be replaced.
     fn unused_name(&self) -> String {
         loop {
@@ -90,6 +96,8 @@ impl FeedSink for ContinuousBackup<'_> {
         BackupHistory::read(self.dir)?.check_cluster(start.cluster())?;
         remove_leftovers(self.dir, |name| BackupNames::BASES.contains(name));
         let (name, began_at) = (self.unused_name(), Instant::now());
+        // Also now, because the disk may be full.
+        self.remove_old(&name, report);
         let base = self.dir.join(&name);
         let path = base.with_extension(CHANGES_EXTENSION);
         let (base_size, writer) = write_to(&base, |out| {
@@ -101,9 +109,7 @@ impl FeedSink for ContinuousBackup<'_> {
         })?;
         report.notice(&format!("stored the base {}", base.display()));
         self.changes = Some(OpenChanges { writer, path, base_size, began_at, time: start.time() });
-        if let Some(Err(why)) = self.keep_days.map(|days| remove_old(self.dir, &name, days)) {
-            report.notice(&format!("warning: old backups cannot be removed: {why}"));
-        }
+        self.remove_old(&name, report);
         feed.confirm()
     }
 

@@ -31,9 +31,10 @@ A running server is made equal to the cluster. With --follow, wait for \"in sync
 The cluster's password is taken from KVORUM_CLI_PASSWORD, and the server's from the URL or REDISCLI_AUTH.";
 
 /// The flags that need a URL: name and help.
-const SERVER_FLAGS: [(&str, &str); 3] = [
+const SERVER_FLAGS: [(&str, &str); 4] = [
     ("follow", "Keep the server up to date until Ctrl-C or SIGTERM"),
     ("replace", "Overwrite the server's own keys, and delete those that the cluster lacks"),
+    ("allow-stale", "Only warn if the last round may lack writes that unreachable nodes have"),
     ("skip-unsupported", "Leave out the keys that the server cannot hold"),
 ];
 
@@ -58,7 +59,7 @@ pub(super) fn export_command() -> Command {
         )
         .arg(every_arg("1s"))
         .arg(set_aside.value_parser(value_parser!(PathBuf)).help(
-            "Where a copy is kept of each key that the server loses because the cluster lacks it",
+            "Where the server's values are saved before a copy of all keys deletes or replaces them",
         ))
         .args(node_args("The host of any node"))
         .args(TARGET.tls_args())
@@ -94,6 +95,7 @@ pub(super) fn run_export(flags: &ArgMatches) -> ExitCode {
 fn export_server(server: &LiveServer, flags: &ArgMatches) -> io::Result<()> {
     let display = Box::new(ConsoleProgress::new());
     let mut report = TransferReport::new(display, flags.get_flag("skip-unsupported"));
+    report.allows_stale = flags.get_flag("allow-stale");
     let interval = flags.get_one("every").copied().filter(|_| flags.get_flag("follow"));
     let set_aside: &PathBuf = flags.get_one("set-aside").expect("it has a default");
     let options = ExportOptions { set_aside, replaces: flags.get_flag("replace"), interval };

@@ -249,3 +249,15 @@ fn keys_without_a_replica_are_left_out_only_of_a_partial_backup() {
         assert!(started["warnings"].text().contains("lacks keys that cannot be read without n2"));
     });
 }
+
+#[test]
+fn backup_warns_of_a_member_that_serves_behind_a_cut_link() {
+    simulate(|| {
+        let cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args("--vnodes 4"));
+        cluster.await_settled();
+        cluster.partition(&[1], &[2]);
+        write_through(&cluster, 2, ["key".to_owned()].into_iter());
+        let (started, _) = back_up_with(&cluster, 1, "");
+        assert!(started["warnings"].text().contains("a link to n2 is cut"), "{started:?}");
+    });
+}

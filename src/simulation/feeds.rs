@@ -235,10 +235,11 @@ fn follower_leaves_its_frozen_node_within_seconds() {
 #[test]
 fn rounds_go_on_without_the_other_region_and_get_its_writes_later() {
     simulate(|| {
-        let options = Options::new(4, 2, 1, 2).together().regions("eu eu us us").args("--home any");
+        let options =
+            Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us").args("--home any");
         follow(options, |cluster, _, stored| {
-            cluster.partition(&[1, 2], &[3, 4]);
-            write(cluster, 3, "SET far 1");
+            cluster.partition(&[1, 2, 3], &[4, 5, 6]);
+            write(cluster, 4, "SET far 1");
             write(cluster, 1, "SET near 1");
             let keys = await_round(stored);
             assert!(keys.contains_key("near") && !keys.contains_key("far"), "{keys:?}");

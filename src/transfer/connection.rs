@@ -178,6 +178,9 @@ fn authenticate(
     let args: Vec<&[u8]> = [b"AUTH".as_slice()].into_iter().chain(user).chain([password]).collect();
     match connection.ask(&args)? {
         RespValue::Error(text) if text == TLS_REQUIRED => Err(tls_required()),
+        RespValue::Error(text) if text.starts_with(TOO_MANY_CLIENTS.as_bytes()) => {
+            Err(io::Error::other(TOO_MANY_CLIENTS))
+        }
         RespValue::Error(_) => {
             let why = "the password was rejected, or its user is missing or off";
             Err(io::Error::new(ErrorKind::PermissionDenied, why))
@@ -226,6 +229,9 @@ impl Requester for RespConnection {
         self.flush()
     }
 }
+
+/// What a server at `maxclients` answers to any first request.
+pub(super) const TOO_MANY_CLIENTS: &str = "ERR max number of clients";
 
 /// What a node's TLS port answers to a plain request.
 pub(super) const TLS_REQUIRED: &str = "ERR this port requires TLS";

@@ -29,6 +29,10 @@ pub(super) struct DumpedKey {
 }
 
 impl DumpedKey {
+    pub(super) fn new(payload: Bytes, expire_at: Option<u64>) -> DumpedKey {
+        DumpedKey { payload, expire_at, is_deadline_estimated: false }
+    }
+
     pub(super) fn size(&self) -> usize {
         self.payload.len()
     }

@@ -10,7 +10,7 @@ use std::io::{self, BufRead};
 use std::sync::PoisonError;
 
 use kvorum_base::limits::{COLLECTION_SIZE_MAX, VALUE_SIZE_MAX};
-use kvorum_base::restore_marker::RESTORE_MARKER;
+use kvorum_base::restore_marker::{EXPORT_MARKER, RESTORE_MARKER};
 use kvorum_base::size::format_bytes;
 use kvorum_rdb::decode::{PartSink, ValueOutcome};
 use kvorum_rdb::file::{KeyHeader, RdbReader, RdbRecord};
@@ -240,6 +240,9 @@ impl<'a> KeyLoader<'a> {
         if is_restore_marker(&key) {
             self.report
                 .remark("warning: the source had an unfinished restore, so keys may be missing");
+            return Ok(());
+        }
+        if key.database == 0 && key.name == EXPORT_MARKER.as_bytes() {
             return Ok(());
         }
         if let Some(held) = &mut self.held {

@@ -115,6 +115,14 @@ impl Fingerprint {
     }
 }
 
+/// Whether two states of a key are known to be equal, or `one` has expired.
+pub(super) fn is_covered_by(one: &DumpedKey, other: &DumpedKey, now_ms: u64) -> bool {
+    match [one, other].map(|key| Fingerprint::of(Some(key), now_ms)) {
+        [Ok(one), Ok(other)] => one == Fingerprint::Absent || one.difference(other).is_none(),
+        _ => false,
+    }
+}
+
 /// Servers differ in the order of members that removals leave.
 fn parse_sorted(text: &[u8]) -> Result<Json<'_>, JsonError> {
     let mut root = parse_json(text, None)?;

@@ -28,17 +28,20 @@ pub(crate) const SPEC: Spec = Spec::new(
         "Records that this connection's backup or round is stored",
     ),
     Spec {
-        arity: 3,
+        arity: 4,
         ..step_spec(
             "kv.backup|follow",
             BackupStep::Follow,
             "Begins a backup, and collects the keys that change from then on; sent by `--follow`",
         )
     }
-    .args(&[Arg::oneof(
-        "follower",
-        &[Arg::pure_token("backup", "BACKUP"), Arg::pure_token("export", "EXPORT")],
-    )]),
+    .args(&[
+        Arg::oneof(
+            "follower",
+            &[Arg::pure_token("backup", "BACKUP"), Arg::pure_token("export", "EXPORT")],
+        ),
+        Arg::integer("run"),
+    ]),
     Spec::new("kv.backup|help", 2, ExecKind::Session(SessionCommand::Help))
         .flags(&[Loading, Stale], &[])
         .docs(CommandGroup::Kvorum, "0.2.0", CONSTANT, "Lists these subcommands"),
@@ -52,7 +55,7 @@ pub(crate) const SPEC: Spec = Spec::new(
         ..step_spec(
             "kv.backup|recheck",
             BackupStep::Recheck,
-            "Has the next round delete those of these keys that the cluster lacks, and returns them",
+            "Returns those of these keys that the followed cluster lacks",
         )
     }
     .args(&[Arg::integer("database"), Arg::string("name").multiple()]),
@@ -74,5 +77,14 @@ pub(crate) const SPEC: Spec = Spec::new(
         &[Arg::pure_token("stale", "STALE"), Arg::pure_token("partial", "PARTIAL")],
     )
     .optional()]),
-    step_spec("kv.backup|stop", BackupStep::Stop, "Stops following, so that no more rounds are due"),
+    step_spec(
+        "kv.backup|stop",
+        BackupStep::Stop,
+        "Stops following, so that no more rounds are due",
+    ),
+    step_spec(
+        "kv.backup|synced",
+        BackupStep::Synced,
+        "Records that the follower's copy equals its last round, for the metric of its age",
+    ),
 ]);

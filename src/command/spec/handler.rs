@@ -144,7 +144,7 @@ pub enum Kv {
 
 command_names! {
     /// KV.BACKUP's subcommands.
-    BackupStep { Done Follow Next Recheck Round Start Stop }
+    BackupStep { Done Follow Next Recheck Round Start Stop Synced }
 }
 command_names! {
     /// KV.REPORT's subcommands.

@@ -40,15 +40,17 @@ pub struct Feed {
     /// The numbers of the last round that has begun, and that was confirmed. The base has 0.
     begun: u64,
     confirmed: Option<u64>,
+    /// When the confirmed one began.
+    confirmed_at: UnixMs,
     /// The requests that tell the members of the last round.
     announcements: Vec<Task<Result<Vec<u8>, String>>>,
 }
 
 impl Feed {
-    /// Begins a feed and its base.
+    /// Begins a feed and its base. It replaces any other of this `follower`.
     pub async fn start(
         backups: Arc<Backups>,
-        kind: FollowerKind,
+        (kind, follower): (FollowerKind, u64),
     ) -> Result<(Feed, BackupRun), String> {
         let (id, asked_at) = (fastrand::u64(..), Instant::now());
         let plan = BackupPlan::new(&backups, BackupTolerance::OtherRegions).await?;
@@ -63,7 +65,7 @@ impl Feed {
             return Err(format!("ERR {node} runs a release that cannot be followed; upgrade it"));
         }
         let keepalive = backups.keep_alive(id, plan.sources.keys().copied().collect());
-        let (begun, confirmed, announcements) = Default::default();
+        let (begun, confirmed, confirmed_at, announcements) = Default::default();
         let feed = Feed {
             backups,
             id,
@@ -72,9 +74,10 @@ impl Feed {
             keepalive,
             begun,
             confirmed,
+            confirmed_at,
             announcements,
         };
-        let request = |vnodes| BackupRequest::Follow { id, vnodes };
+        let request = |vnodes| BackupRequest::Follow { id, follower, vnodes };
         let (backups, purpose) = (feed.backups.clone(), RunPurpose::Base);
         let base = BackupRun::begin(backups, plan, (id, asked_at), purpose, &request).await?;
         feed.check_import(&base)?;
@@ -108,15 +111,20 @@ impl Feed {
     /// Records that the follower has stored `run`, the last one that has begun.
     pub fn confirm(&mut self, run: &BackupRun) -> Result<(), String> {
         run.check_read()?;
-        self.confirmed = Some(self.begun);
-        // Without waiting for a slow member.
-        let request = BackupRequest::Followed(self.kind, run.began_at);
+        (self.confirmed, self.confirmed_at) = (Some(self.begun), run.began_at);
+        Ok(())
+    }
+
+    /// Tells the members that the follower's copy equals the confirmed round. It waits for none.
+    pub fn announce(&mut self) -> Result<(), String> {
+        self.confirmed.ok_or(NO_BASE)?;
+        let request = BackupRequest::Followed(self.kind, self.confirmed_at);
         let announce = |member| self.backups.spawn_request(member, request.clone());
         self.announcements = self.backups.reachable_members().into_iter().map(announce).collect();
         Ok(())
     }
 
-    /// Adds to the next round those of these keys that the cluster lacks, and returns them.
+    /// Those of these keys that the sources lack.
     pub async fn recheck<'n>(
         &self,
         database: Database,

@@ -1,7 +1,7 @@
 //! A member's part of a [feed](super::feed): the names that have changed in the vnodes of its base.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
@@ -27,6 +27,9 @@ const NAMES_SIZE_DEFAULT: usize = 256 << 20;
 
 /// What a source keeps for one follower.
 pub(super) struct FeedSource {
+    follower: u64,
+    /// The id of the capture of its base or last round.
+    capture: AtomicU64,
     vnodes: Vec<VnodeId>,
     /// Under another one, a key could have two stored names, and the deletion of the old one would
     /// undo a write of the new one.
@@ -74,10 +77,16 @@ impl Backups {
     /// Takes the instants of a base, and collects the changes from then on.
     pub(super) async fn begin_feed(
         self: &Arc<Backups>,
-        id: u64,
+        (id, follower): (u64, u64),
         vnodes: Vec<VnodeId>,
     ) -> Result<u64, String> {
-        let feed = self.add_feed(id, vnodes.clone())?;
+        // Its connection may be half open, which its node notices only after minutes.
+        let earlier =
+            self.feeds.lock().iter().find(|(_, it)| it.follower == follower).map(|(id, _)| *id);
+        if let Some(earlier) = earlier {
+            self.end_feed(earlier).await;
+        }
+        let feed = self.add_feed((id, follower), vnodes.clone())?;
         let begin = move |store: &_, vnodes: &_, now| Some(feed.begin_base(store, vnodes, now));
         let parts = self.take_instants(vnodes, false, Arc::new(begin)).await?;
         self.start_capture(id, parts, None)
@@ -85,7 +94,7 @@ impl Backups {
 
     fn add_feed(
         self: &Arc<Backups>,
-        id: u64,
+        (id, follower): (u64, u64),
         vnodes: Vec<VnodeId>,
     ) -> Result<Arc<FeedSource>, String> {
         let size_max = match self.engine.has_memory_limit() {
@@ -93,6 +102,8 @@ impl Backups {
             false => NAMES_SIZE_DEFAULT,
         };
         let feed = Arc::new(FeedSource {
+            follower,
+            capture: id.into(),
             vnodes,
             placement: Arc::new(self.cluster.key_placement().clone()),
             budget: NameBudget::new(size_max),
@@ -124,6 +135,7 @@ impl Backups {
         (number, confirmed): (u64, u64),
     ) -> Result<u64, String> {
         let feed = self.intact_feed(id)?;
+        feed.capture.store(capture_of_round(id, number), Ordering::Relaxed);
         let trackers = feed.trackers();
         let ended = spawn_blocking(move || trackers.iter().for_each(|it| it.end_round(confirmed)));
         ended.await.map_err(|why| format!("ERR {why}"))?;
@@ -139,30 +151,30 @@ impl Backups {
         }
     }
 
-    /// Adds to the next round those of these stored keys that have no value, and returns a
-    /// byte for each key: 1 for those.
-    pub(super) async fn record_missing(
+    /// A byte for each of these stored keys: 1 if it has no value.
+    pub(super) async fn find_missing(
         self: &Arc<Backups>,
         id: u64,
         keys: Vec<Vec<u8>>,
     ) -> Result<Vec<u8>, String> {
         let (trackers, backups) = (self.intact_feed(id)?.trackers(), self.clone());
-        let recorded = spawn_blocking(move || {
+        let found = spawn_blocking(move || {
             let now = clock::now();
-            let record = |key: &Vec<u8>| {
+            let lacks = |key: &Vec<u8>| {
                 let vnode = backups.cluster.vnode_of(key);
                 let tracker = trackers.iter().find(|it| it.has_vnode(vnode));
                 let tracker = tracker.ok_or(std::io::ErrorKind::NotFound)?;
-                tracker.record_if_missing(vnode, key, now).map(u8::from)
+                tracker.lacks_key(vnode, key, now).map(u8::from)
             };
-            keys.iter().map(record).collect()
+            keys.iter().map(lacks).collect()
         });
         let me = self.cluster.id();
-        recorded.await.unwrap_or_else(Err).map_err(|why| format!("ERR {me} {SOURCE_FAILED}: {why}"))
+        found.await.unwrap_or_else(Err).map_err(|why| format!("ERR {me} {SOURCE_FAILED}: {why}"))
     }
 
     pub(super) async fn end_feed(&self, id: u64) {
-        let feed = self.feeds.lock().remove(&id);
+        let Some(feed) = self.feeds.lock().remove(&id) else { return };
+        self.captures.lock().remove(&feed.capture.load(Ordering::Relaxed));
         // Unsubscribing waits for each vnode's lock.
         let _ = spawn_blocking(move || drop(feed)).await;
     }

@@ -17,7 +17,8 @@ use kvorum_transfer::feed::FollowerKind;
 /// `id` names a backup, or a feed and its base.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum BackupRequest {
-    /// Deliver to these sources all that they lack so far.
+    /// Deliver to these sources all that they lack so far. The reply is the members that the receiver
+    /// reaches.
     Drain(Vec<NodeId>),
     /// Take the instant of these vnodes. The reply is the number of their keys.
     Begin {
@@ -46,6 +47,8 @@ pub(super) enum BackupRequest {
     /// has the time at which the member has last accepted a loss of keys, or 0.
     Follow {
         id: u64,
+        /// Names the tool, whose earlier feed ends.
+        follower: u64,
         vnodes: Vec<VnodeId>,
     },
     /// Take the instant of the keys that have changed since the round `confirmed`. The reply is
@@ -55,8 +58,7 @@ pub(super) enum BackupRequest {
         number: u64,
         confirmed: u64,
     },
-    /// Add to the next round those of these keys that have no value. The reply has a byte for
-    /// each key: 1 for those.
+    /// The reply has a byte for each of these keys: 1 if it has no value.
     Recheck {
         id: u64,
         keys: Vec<Vec<u8>>,
@@ -132,7 +134,9 @@ impl BackupRequest {
             Self::Done(time) => (5, time.0, false, Vec::new()),
             Self::Rank(vnodes) => (6, 0, false, numbers(vnodes)),
             Self::Values(key) => (7, *key as u64, false, Vec::new()),
-            Self::Follow { id, vnodes } => (8, *id, false, numbers(vnodes)),
+            Self::Follow { id, follower, vnodes } => {
+                (8, *id, false, [vec![*follower], numbers(vnodes)].concat())
+            }
             Self::Round { id, number, confirmed } => (9, *id, false, vec![*number, *confirmed]),
             Self::Recheck { id, .. } => (10, *id, false, Vec::new()),
             Self::Unfollow { id } => (11, *id, false, Vec::new()),
@@ -166,7 +170,7 @@ impl BackupRequest {
             7 if id == 0 => Self::Values(CatalogKey::Libraries),
             7 if id == 1 => Self::Values(CatalogKey::RestoreMarker),
             7 if id == 2 => Self::Values(CatalogKey::FollowMarker),
-            8 => Self::Follow { id, vnodes: vnodes(at)? },
+            8 => Self::Follow { id, follower: at.varint()?, vnodes: vnodes(at)? },
             9 => Self::Round { id, number: at.varint()?, confirmed: at.varint()? },
             10 => Self::Recheck { id, keys: read_rest(at, |at| Ok(at.bytes()?.to_vec()))? },
             11 => Self::Unfollow { id },
@@ -216,7 +220,10 @@ mod tests {
             (BackupRequest::Values(CatalogKey::Libraries), b"\x07\0\0"),
             (BackupRequest::Values(CatalogKey::RestoreMarker), b"\x07\x01\0"),
             (BackupRequest::Values(CatalogKey::FollowMarker), b"\x07\x02\0"),
-            (BackupRequest::Follow { id: 9, vnodes: vec![VnodeId(4)] }, b"\x08\x09\0\x04"),
+            (
+                BackupRequest::Follow { id: 9, follower: 7, vnodes: vec![VnodeId(4)] },
+                b"\x08\x09\0\x07\x04",
+            ),
             (BackupRequest::Round { id: 9, number: 5, confirmed: 3 }, b"\x09\x09\0\x05\x03"),
             (BackupRequest::Recheck { id: 9, keys: vec![b"k".into()] }, b"\x0a\x09\0\x01k"),
             (BackupRequest::Unfollow { id: 9 }, b"\x0b\x09\0"),

@@ -87,12 +87,20 @@ impl BackupRun {
         let is_streamed = |vnode: &VnodeId| !backups.executor.groups.contains(*vnode);
         let streamed = plan.sources.iter().filter(|(_, vnodes)| vnodes.iter().any(is_streamed));
         let streamed: Vec<NodeId> = streamed.map(|(source, _)| *source).collect();
-        let members = backups.reachable_members().into_iter().filter(|_| !streamed.is_empty());
-        let drain = |member| (member, BackupRequest::Drain(streamed.clone()));
-        for (_, drained) in backups.ask_each(members.map(drain)).await {
+        let reachable = backups.reachable_members();
+        let members = reachable.iter().filter(|_| !streamed.is_empty());
+        let drain = |member: &NodeId| (*member, BackupRequest::Drain(streamed.clone()));
+        for (_, drained) in backups.ask_each(Vec::from_iter(members.map(drain)).into_iter()).await {
             match drained {
                 Err(why) if allows_stale => _ = warnings.insert(without_code(&why).to_owned()),
-                drained => _ = drained?,
+                drained => {
+                    // Behind a cut link, a member may still get its writes acknowledged.
+                    let seen = read_rest(&mut Cursor::new(&drained?), |at| at.u16().map(NodeId));
+                    let unseen = seen.into_iter().flatten().filter(|it| !reachable.contains(it));
+                    warnings.extend(unseen.map(|node| {
+                        format!("a link to {node} is cut, so its last writes may be missing, or there in part")
+                    }));
+                }
             }
         }
         if allows_stale {

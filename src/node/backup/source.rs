@@ -70,7 +70,10 @@ impl Backups {
     ) -> Result<Vec<u8>, String> {
         let (me, mut reply) = (self.cluster.id(), Vec::new());
         match request {
-            BackupRequest::Drain(sources) => self.drain_to(&sources).await?,
+            BackupRequest::Drain(sources) => {
+                self.drain_to(&sources).await?;
+                self.reachable_members().iter().for_each(|member| reply.put_u16(member.0));
+            }
             BackupRequest::Begin { id, vnodes, allows_stale } => {
                 let begin =
                     |store: &_, vnodes: &_, now| Some(PointInTime::begin(store, vnodes, now));
@@ -93,8 +96,8 @@ impl Backups {
             BackupRequest::Done(time) => self.record_backup(time).await,
             BackupRequest::Rank(vnodes) => self.rank_copies(&vnodes, &mut reply),
             BackupRequest::Values(key) => reply = self.read_hash(key).await?,
-            BackupRequest::Follow { id, vnodes } => {
-                reply.put_varint(self.begin_feed(id, vnodes).await?);
+            BackupRequest::Follow { id, follower, vnodes } => {
+                reply.put_varint(self.begin_feed((id, follower), vnodes).await?);
                 let state = self.engine.node_state.clone();
                 let accepted_at = spawn_blocking(move || state.last_accepted_loss()).await;
                 reply.put_varint(accepted_at.map_err(|why| format!("ERR {me}: {why}"))?.0);
@@ -102,7 +105,7 @@ impl Backups {
             BackupRequest::Round { id, number, confirmed } => {
                 reply.put_varint(self.begin_round(id, (number, confirmed)).await?);
             }
-            BackupRequest::Recheck { id, keys } => reply = self.record_missing(id, keys).await?,
+            BackupRequest::Recheck { id, keys } => reply = self.find_missing(id, keys).await?,
             BackupRequest::Unfollow { id } => self.end_feed(id).await,
             BackupRequest::Followed(kind, time) => self.record_round(kind, time).await,
         }
@@ -169,8 +172,21 @@ impl Backups {
         match self.state_of_copy(vnode) {
             CopyState::Absent => false,
             _ if allows_stale => true,
-            state => state == CopyState::Intact && self.cluster.is_settled(vnode),
+            state => {
+                state == CopyState::Intact
+                    && self.cluster.is_settled(vnode)
+                    && !self.is_under_repair()
+            }
         }
+    }
+
+    /// Whether a running repair may have brought a part of a transaction. One that waits for an absent
+    /// member must not stop the backups.
+    fn is_under_repair(&self) -> bool {
+        self.cluster.unsettled.read(|pending| {
+            (pending.is_partly_repaired() || pending.has_remote_parts())
+                && pending.awaited_for_repair().is_empty()
+        })
     }
 
     /// What this node has of a vnode that is in no group.

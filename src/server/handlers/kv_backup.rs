@@ -93,8 +93,10 @@ impl BackupState {
             BackupStep::Follow => {
                 let is_named = |kind: &FollowerKind| is_keyword(&call.args[0], kind.name());
                 let kind = FollowerKind::ALL.into_iter().find(is_named).ok_or_else(syntax_error)?;
+                let follower = parse_i64(&call.args[1]).map_err(|_| syntax_error())?;
                 *self = BackupState::default();
-                let (feed, base) = Feed::start(node.backups.clone(), kind).await?;
+                let (feed, base) =
+                    Feed::start(node.backups.clone(), (kind, follower as u64)).await?;
                 self.feed = Some(feed);
                 base
             }
@@ -119,6 +121,9 @@ impl BackupState {
                 return Ok(RespValue::array(
                     missing.into_iter().map(|name| RespValue::bulk(name.to_vec())),
                 ));
+            }
+            BackupStep::Synced => {
+                return self.feed.as_mut().ok_or(NOT_RUNNING)?.announce().map(|()| ok);
             }
             BackupStep::Stop => {
                 std::mem::take(self).feed.ok_or(NOT_RUNNING)?.stop().await;

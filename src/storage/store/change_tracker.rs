@@ -9,6 +9,7 @@
 //! Invariant: until the tracker breaks, a round has every key that has changed since the last
 //! confirmed round, or since the subscription.
 
+use std::io;
 use std::sync::{Arc, OnceLock, Weak};
 
 use kvorum_base::id::VnodeId;
@@ -147,23 +148,14 @@ impl ChangeTracker {
         }))
     }
 
-    /// Adds `key` to the next round if it has no value. Returns whether it did.
+    /// Whether `key` has no value now. A later one is in a later round.
     ///
     /// # Errors
     /// The key's page cannot be read.
-    pub fn record_if_missing(
-        &self,
-        vnode: VnodeId,
-        key: &[u8],
-        now: UnixMs,
-    ) -> std::io::Result<bool> {
+    pub fn lacks_key(&self, vnode: VnodeId, key: &[u8], now: UnixMs) -> io::Result<bool> {
         let Some(store) = self.store.upgrade() else { return Ok(false) };
         fetch_key(&store, vnode, key, ReadMode::Blocking)?;
-        let is_missing = store.read(vnode, now, |keys| keys.access_info(key).is_none());
-        if is_missing {
-            self.own(&mut store.state(vnode)).record(store.seed.hash_key(key), key);
-        }
-        Ok(is_missing)
+        Ok(store.read(vnode, now, |keys| keys.access_info(key).is_none()))
     }
 
     fn requeue(&self, last: &mut LastRound) {

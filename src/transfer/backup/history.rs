@@ -235,7 +235,9 @@ impl BackupHistory {
 
     /// A follower also backs up the empty cluster that is started for a restore.
     fn check_one_history(&self, chosen: &Base) -> io::Result<()> {
-        let is_other = |base: &&Base| base.history.zip(chosen.history).is_some_and(|(a, b)| a != b);
+        // A single backup does not name its history.
+        let history = chosen.history.or_else(|| self.bases.iter().rev().find_map(|it| it.history));
+        let is_other = |base: &&Base| base.history.zip(history).is_some_and(|(a, b)| a != b);
         let Some(other) = self.bases.iter().rfind(is_other) else { return Ok(()) };
         Err(io::Error::other(format!(
             "the cluster has begun again without its data. Name {} for the last moment before \

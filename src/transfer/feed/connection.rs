@@ -69,13 +69,15 @@ pub(crate) type BlockSink<'a> = &'a mut dyn FnMut(u64, &[u8]) -> io::Result<()>;
 pub struct FeedConnection {
     node: Box<dyn Requester>,
     kind: FollowerKind,
+    run: u32,
     /// Whether the next block has been requested.
     is_reading: bool,
 }
 
 impl FeedConnection {
-    pub fn new(node: Box<dyn Requester>, kind: FollowerKind) -> FeedConnection {
-        FeedConnection { node, kind, is_reading: false }
+    /// `run` is the same for all connections of one tool.
+    pub fn new(node: Box<dyn Requester>, kind: FollowerKind, run: u32) -> FeedConnection {
+        FeedConnection { node, kind, run, is_reading: false }
     }
 
     fn receive(&mut self) -> io::Result<RespValue> {
@@ -108,8 +110,8 @@ impl FeedConnection {
 
     /// Begins a feed, and its base.
     pub fn begin_base(&mut self) -> io::Result<RoundStart> {
-        let kind = self.kind.name().as_bytes();
-        self.begin(&mut |feed| match feed.ask(&[b"KV.BACKUP", b"FOLLOW", kind])? {
+        let (kind, run) = (self.kind.name().as_bytes(), self.run.to_string());
+        self.begin(&mut |feed| match feed.ask(&[b"KV.BACKUP", b"FOLLOW", kind, run.as_bytes()])? {
             RespValue::Error(text) if text.starts_with(b"ERR unknown") => {
                 Err(io::Error::other("the node runs a release that cannot be followed; upgrade it"))
             }
@@ -200,7 +202,12 @@ impl FeedConnection {
         self.call(&[b"KV.BACKUP", b"DONE"]).map(drop)
     }
 
-    /// Has the next round delete those of these keys that the cluster lacks. Returns them.
+    /// Tells the cluster that the sink equals the confirmed round.
+    pub(crate) fn announce(&mut self) -> io::Result<()> {
+        self.call(&[b"KV.BACKUP", b"SYNCED"]).map(drop)
+    }
+
+    /// Those of these keys that the cluster lacks. If it gets one, a later round has it.
     pub(crate) fn recheck(&mut self, database: u64, names: &[Bytes]) -> io::Result<Vec<Bytes>> {
         let database = database.to_string();
         let mut args: Vec<&[u8]> = vec![b"KV.BACKUP", b"RECHECK", database.as_bytes()];

@@ -78,6 +78,8 @@ pub struct Follower<'a> {
     sink: &'a mut dyn FeedSink,
     report: &'a mut TransferReport,
     kind: FollowerKind,
+    /// By it the nodes recognize this tool's earlier feed.
+    run: u32,
     /// `None` ends after the first round.
     interval: Option<Duration>,
     stop: &'a StopRequest,
@@ -96,8 +98,9 @@ impl<'a> Follower<'a> {
         stop: &'a StopRequest,
         report: &'a mut TransferReport,
     ) -> Follower<'a> {
+        let run = fastrand::u32(..);
         let (synced_at, named, warnings) = Default::default();
-        Follower { cluster, sink, report, kind, interval, stop, synced_at, named, warnings }
+        Follower { cluster, sink, report, kind, run, interval, stop, synced_at, named, warnings }
     }
 
     /// Follows until a round that began after the request to stop is stored.
@@ -134,7 +137,7 @@ impl<'a> Follower<'a> {
             io::ErrorKind::PermissionDenied => why,
             _ => Setback::Break(why.to_string()).into(),
         })?;
-        let feed = &mut FeedConnection::new(Box::new(node), self.kind);
+        let feed = &mut FeedConnection::new(Box::new(node), self.kind, self.run);
         let start = self.retry(&mut |_| feed.begin_base())?;
         self.report.reset_counts();
         self.report.begin_step(Some(start.keys));
@@ -171,7 +174,7 @@ impl<'a> Follower<'a> {
         let asked_at = start.asked_at;
         let summary = self.sink.store_round(feed, start, self.report)?;
         self.synced_at = Some(asked_at);
-        feed.confirm().map(|()| summary)
+        feed.confirm().and_then(|()| feed.announce()).map(|()| summary)
     }
 
     /// Repeats `step` while its setbacks leave the feed intact.
@@ -236,6 +239,9 @@ impl<'a> Follower<'a> {
         if self.kind == FollowerKind::Export {
             sleep(QUIET_TIME);
             let late = self.retry(&mut |follower| follower.store_round(feed))?;
+            for warning in &self.warnings {
+                self.report.accept_stale(io::Error::other(printable(warning)))?;
+            }
             if late.written + late.deleted > 0 {
                 self.report.remark(format!(
                     "warning: {} changed even after the last round. If clients are still writing, \

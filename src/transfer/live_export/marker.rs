@@ -3,6 +3,7 @@
 //! ```text
 //! cluster, history   the name of the cluster, and the id of its oldest history
 //! losses             the losses of keys that nodes have accepted, and that the target shares
+//! warnings           why the last round may lack acknowledged writes, a line each
 //! state              complete: the keys are those of one round; applying, or none: of several
 //! time               the time of the last complete round
 //! run, step          which export has written last, and how often
@@ -34,6 +35,7 @@ pub(super) struct FoundMarker {
     cluster: Vec<u8>,
     history: Vec<u8>,
     losses: Vec<u8>,
+    warnings: Vec<u8>,
     /// The run and the step.
     position: (u64, u64),
 }
@@ -46,7 +48,29 @@ impl FoundMarker {
             cluster: text("cluster")?.into(),
             history: text("history")?.into(),
             losses: text("losses")?.into(),
+            warnings: text("warnings")?.into(),
             position: (parse_number(text("run")?)?, parse_number(text("step")?)?),
+        })
+    }
+
+    /// Fails if the cluster may have lost writes, or cannot reach some, that the target has.
+    fn check_losses(&self, start: &RoundStart) -> io::Result<()> {
+        let first_new = |known: &[u8], all: &[Vec<u8>]| {
+            let is_known =
+                |one: &&Vec<u8>| known.split(|&byte| byte == b'\n').any(|it| it == **one);
+            all.iter().find(|one| !is_known(one)).map(|one| printable(one))
+        };
+        if let Some(loss) = first_new(&self.losses, &start.losses) {
+            return Err(io::Error::other(format!(
+                "{} has accepted a loss of keys, and the target may have their last copies. \
+                 An export with --replace sets those aside, and goes on",
+                loss.split('@').next().unwrap_or_default()
+            )));
+        }
+        first_new(&self.warnings, &start.catalog.warnings).map_or(Ok(()), |warning| {
+            let advice = "the target may have them, so it is left as it is until that ends; an \
+                          export with --replace overwrites it";
+            Err(Setback::Break(format!("{warning}; {advice}")).into())
         })
     }
 }
@@ -55,12 +79,15 @@ impl FoundMarker {
 #[derive(Default)]
 pub(super) struct ExportMarker {
     cluster: Vec<u8>,
-    /// Empty until it has taken the target.
+    /// Empty before the first base.
     history: Vec<u8>,
     losses: Vec<u8>,
+    warnings: Vec<u8>,
     /// A later export has a higher one.
     run: u64,
     sent_step: u64,
+    /// Whether the target has ever confirmed a step.
+    has_claimed: bool,
     /// The target must show at least this step; `None` when a base begins.
     stored_step: Option<u64>,
 }
@@ -73,24 +100,15 @@ impl ExportMarker {
         start: &RoundStart,
         (has_data, replaces): (bool, bool),
     ) -> io::Result<()> {
-        let is_first = self.history.is_empty();
-        if !is_first && !start.history.contains(&self.history) {
+        let is_first = !self.has_claimed;
+        if !self.history.is_empty() && !start.history.contains(&self.history) {
             return Err(io::Error::other(
                 "the cluster has begun again without its data, so the target is left as it is",
             ));
         }
         match found {
             Some(_) if replaces && is_first => {}
-            Some(found) if start.history.contains(&found.history) => {
-                let known = Vec::from_iter(found.losses.split(|&byte| byte == b' '));
-                if let Some(loss) = start.losses.iter().find(|it| !known.contains(&&it[..])) {
-                    return Err(io::Error::other(format!(
-                        "{} has accepted a loss of keys, and the target may have their last \
-                         copies; import them, and then pass --replace",
-                        printable(loss.split(|&byte| byte == b'@').next().unwrap_or_default())
-                    )));
-                }
-            }
+            Some(found) if start.history.contains(&found.history) => found.check_losses(start)?,
             Some(found) => {
                 return Err(io::Error::other(format!(
                     "the target has the export of another cluster, or of \"{}\" before it lost \
@@ -117,10 +135,16 @@ impl ExportMarker {
         if is_first {
             self.run = now_ms().max(found.map_or(0, |it| it.position.0.saturating_add(1)));
         }
-        (self.cluster, self.losses) = (start.catalog.cluster.clone(), start.losses.join(&b' '));
+        (self.cluster, self.losses) = (start.catalog.cluster.clone(), start.losses.join(&b'\n'));
+        self.on_round(start);
         (self.history, self.stored_step) =
             (start.history.first().cloned().unwrap_or_default(), None);
         Ok(())
+    }
+
+    /// The next steps write keys of this base or round.
+    pub(super) fn on_round(&mut self, start: &RoundStart) {
+        self.warnings = start.catalog.warnings.join(&b'\n');
     }
 
     /// Fails unless the target has all that this export has stored, and nothing of a later one.
@@ -140,25 +164,24 @@ impl ExportMarker {
         self.sent_step += 1;
         let [run, step] = [self.run, self.sent_step].map(|number| number.to_string());
         let time = complete_ms.map(format_time);
-        let mut args: Vec<&[u8]> =
-            vec![b"HSET", NAME, b"cluster", &self.cluster, b"losses", &self.losses];
-        args.extend([
-            b"history",
-            &self.history[..],
-            b"run",
-            run.as_bytes(),
-            b"step",
-            step.as_bytes(),
-        ]);
-        match &time {
-            Some(time) => args.extend([b"state", &b"complete"[..], b"time", time.as_bytes()]),
-            None => args.extend([&b"state"[..], b"applying"]),
-        }
+        let state = if time.is_some() { "complete" } else { "applying" };
+        let fields: [(&str, &[u8]); 7] = [
+            ("cluster", &self.cluster),
+            ("history", &self.history),
+            ("losses", &self.losses),
+            ("warnings", &self.warnings),
+            ("run", run.as_bytes()),
+            ("step", step.as_bytes()),
+            ("state", state.as_bytes()),
+        ];
+        let fields = fields.into_iter().chain(time.as_ref().map(|time| ("time", time.as_bytes())));
+        let mut args: Vec<&[u8]> = vec![b"HSET", NAME];
+        args.extend(fields.flat_map(|(name, value)| [name.as_bytes(), value]));
         put_request(out, &args);
     }
 
     /// The target has confirmed the last step.
     pub(super) fn on_stored(&mut self) {
-        self.stored_step = Some(self.sent_step);
+        (self.stored_step, self.has_claimed) = (Some(self.sent_step), true);
     }
 }

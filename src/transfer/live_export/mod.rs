@@ -4,9 +4,8 @@
 //!  marker: applying ─► the base ─► scan for other keys ─► round ─► marker: complete ─► round …
 //! ```
 //!
-//! The target is never flushed, since it is needed most when the cluster is in trouble. A key that
-//! only the target has is deleted by a round, after the key's source has found it missing, and
-//! after it is [set aside](set_aside).
+//! The target is never flushed, since it is needed most when the cluster is in trouble. What a base
+//! deletes or replaces there is first [set aside](set_aside).
 //!
 //! Invariant: while the marker says `complete`, the target equals the round of the marker's time.
 
@@ -40,7 +39,7 @@ use crate::{describe_key, now_ms};
 
 use marker::{ExportMarker, is_marker};
 use primary::{ExportItem, Primary, as_retry};
-use set_aside::SetAsideFile;
+use set_aside::{KeyFate, SetAside};
 use target_scan::TargetScan;
 use writer::TargetWriter;
 
@@ -51,10 +50,19 @@ const BATCH_SIZE: usize = 512 << 10;
 /// A target whose clock is further ahead of the cluster's gets a warning.
 const CLOCK_LEAD_MAX_MS: i64 = 2_000;
 
+/// A round that fails more often is written in batches. A transaction may exceed a limit of the target.
+const TRANSACTION_ATTEMPTS_MAX: u32 = 2;
+
+/// A queued transaction and its keys take about so many times its size of the target's memory.
+const TRANSACTION_MEMORY_FACTOR: u64 = 3;
+
+const EVICTED: &str = "the target has evicted keys";
+const TARGET_FULL: &str = "the target is full; raise its maxmemory";
+
 /// What an export may do to its target.
 #[derive(Clone, Copy, Debug)]
 pub struct ExportOptions<'a> {
-    /// The directory for the keys that it deletes because the cluster lacks them.
+    /// The directory for the values that a base deletes or replaces.
     pub set_aside: &'a Path,
     /// Whether it overwrites keys that no export of this cluster has written.
     pub replaces: bool,
@@ -70,9 +78,10 @@ pub fn export_to_server(
     stop: &StopRequest,
     report: &mut TransferReport,
 ) -> io::Result<()> {
-    SetAsideFile::check_dir(options.set_aside)?;
+    SetAside::check_dir(options.set_aside)?;
     let writer = Some(TargetWriter::open(server)?);
-    let (marker, marker_process, skipped, complete_ms, room) = Default::default();
+    let (marker, marker_process, skipped, complete_ms, is_full, attempts, evictions) =
+        Default::default();
     let mut export = ServerExport {
         server,
         options,
@@ -81,10 +90,18 @@ pub fn export_to_server(
         marker_process,
         skipped,
         complete_ms,
-        room,
+        is_full,
+        attempts,
+        evictions,
     };
     let sink = (FollowerKind::Export, &mut export as &mut dyn FeedSink);
     let followed = Follower::new(cluster, sink, options.interval, stop, report).run();
+    let followed = followed.and_then(|()| match export.evictions {
+        (_, 0) => Ok(()),
+        (_, keys) => {
+            report.accept_stale(io::Error::other(format!("{EVICTED}: {}", counted(keys, "key"))))
+        }
+    });
     let ended = followed.and_then(|()| export.with_writer(|it, to| to.remove_marker(&it.marker)));
     if !export.skipped.is_empty() {
         report.remark(format!("skipped, because the target cannot take it:{}", export.skipped));
@@ -98,16 +115,6 @@ pub fn export_to_server(
     })
 }
 
-/// What the last attempts have shown of the target's memory.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum TargetRoom {
-    #[default]
-    Enough,
-    /// It was full, and has got the round's deletions. A transaction would take memory beside the keys.
-    Little,
-    Full,
-}
-
 struct ServerExport<'a> {
     server: &'a LiveServer,
     options: ExportOptions<'a>,
@@ -119,7 +126,12 @@ struct ServerExport<'a> {
     skipped: KeyList,
     /// The time of the last round that the target has equalled.
     complete_ms: Option<u64>,
-    room: TargetRoom,
+    /// Whether the last attempt has found the target full.
+    is_full: bool,
+    /// How often the present round has reached the target.
+    attempts: u32,
+    /// The target's count of evicted keys when the last base began, and how many it has evicted since.
+    evictions: (u64, u64),
 }
 
 impl ServerExport<'_> {
@@ -131,7 +143,7 @@ impl ServerExport<'_> {
         let mut writer = self.writer.take().map_or_else(|| TargetWriter::open(self.server), Ok)?;
         let done = act(self, &mut writer);
         if writer.primaries.iter().any(|primary| primary.is_full) {
-            self.room = TargetRoom::Full;
+            self.is_full = true;
         }
         let done = done.map_err(|why| match Setback::of(&why) {
             // The marker proves nothing about the other primaries.
@@ -144,7 +156,7 @@ impl ServerExport<'_> {
         Ok(done)
     }
 
-    /// Takes the target for the base `start`. Returns whether it has keys.
+    /// Decides whether the base `start` may overwrite the target. Returns whether it has keys.
     fn claim(&mut self, writer: &mut TargetWriter, start: &RoundStart) -> io::Result<bool> {
         let keys = writer.primaries.iter_mut().map(Primary::count_keys).sum::<io::Result<u64>>()?;
         let has_libraries = writer.primaries.iter().any(|primary| !primary.libraries.is_empty());
@@ -157,9 +169,51 @@ impl ServerExport<'_> {
         let has_data =
             (keys > 0 || has_libraries) && !(has_restarted && primary.count_keys()? == 0);
         self.marker.admit(found.as_ref(), start, (has_data, self.options.replaces))?;
-        writer.flush(&mut self.marker, None)?;
         self.marker_process = process;
         Ok(keys > 0)
+    }
+
+    fn write_base(
+        &mut self,
+        (writer, feed): (&mut TargetWriter, &mut FeedConnection),
+        start: &RoundStart,
+        report: &mut TransferReport,
+    ) -> io::Result<()> {
+        if self.is_full {
+            self.make_room(writer, feed)?;
+            self.delete_other_keys((writer, feed), report)?;
+            self.is_full = false;
+            return Err(Setback::Break(TARGET_FULL.into()).into());
+        }
+        // An earlier export may have made room too. Where that is not allowed, it has not.
+        match writer.primaries.iter_mut().try_for_each(Primary::kill_earlier_connections) {
+            Err(why) if Setback::of(&why).is_some() => return Err(why),
+            _ => self.evictions = (writer.read_memory()?.1, 0),
+        }
+        writer.flush(&mut self.marker, None)?;
+        self.write_keys((writer, feed), start, 0, report)?;
+        self.flush(writer, None, report).and_then(|()| feed.confirm())?;
+        if writer.set_aside.is_some() {
+            self.delete_other_keys((writer, feed), report)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Counts the keys that the target has evicted, and returns its free bytes.
+    fn check_memory(
+        &mut self,
+        writer: &mut TargetWriter,
+        report: &mut TransferReport,
+    ) -> io::Result<u64> {
+        let ((free, evicted), (before, known)) = (writer.read_memory()?, self.evictions);
+        self.evictions.1 = known.max(evicted.saturating_sub(before));
+        if known == 0 && self.evictions.1 > 0 {
+            report.notice(&format!(
+                "warning: {EVICTED}; raise its maxmemory, and restart the export"
+            ));
+        }
+        Ok(free)
     }
 
     /// Writes the base or round that has begun. The first `atomic_size` bytes wait for the rest;
@@ -172,16 +226,18 @@ impl ServerExport<'_> {
         report: &mut TransferReport,
     ) -> io::Result<RoundSummary> {
         let is_base = atomic_size == 0;
+        self.marker.on_round(start);
         writer.queue_libraries(&start.catalog.libraries);
         let mut write = |key: KeyHeader, value: Option<RdbValue<'static>>| {
             match value {
                 _ if is_marker(key.database, &key.name) => {}
-                Some(value) if is_base => {
-                    report.count_key(value.type_name());
-                    report.advance_unseen(1);
-                    writer.queue_value(key, value, report)?;
+                Some(value) => {
+                    if is_base {
+                        report.count_key(value.type_name());
+                        report.advance_unseen(1);
+                    }
+                    writer.queue_value(key, value, is_base, report)?;
                 }
-                Some(value) => writer.queue_value(key, value, report)?,
                 None => writer.queue_deletion(key.database, &key.name)?,
             }
             if writer.waiting_size() > atomic_size.max(BATCH_SIZE) {
@@ -237,15 +293,25 @@ impl ServerExport<'_> {
         }
     }
 
-    /// Applies only the deletions of the round that has begun, which may make room for the rest.
+    /// Deletes the keys that the base or round which has begun deletes or makes smaller. That may make
+    /// room for the rest.
     fn make_room(
         &mut self,
         writer: &mut TargetWriter,
         feed: &mut FeedConnection,
     ) -> io::Result<()> {
+        // No WATCH covers these deletions.
+        writer.primaries.iter_mut().try_for_each(Primary::kill_earlier_connections)?;
         let mut delete = |key: KeyHeader, value: Option<RdbValue<'static>>| {
-            if value.is_none() && !is_marker(key.database, &key.name) {
-                writer.queue_deletion(key.database, &key.name)?;
+            let frees = value.map_or(Ok(true), |value| writer.has_larger_value(&key, &value))?;
+            if frees && !is_marker(key.database, &key.name) {
+                let name = Bytes::from(key.name);
+                writer.save(
+                    (KeyFate::Replaced, key.database),
+                    std::slice::from_ref(&name),
+                    &|_, _| true,
+                )?;
+                writer.queue_deletion(key.database, &name)?;
             }
             if writer.waiting_size() > BATCH_SIZE {
                 writer.flush_deletions(&self.marker)
@@ -257,14 +323,14 @@ impl ServerExport<'_> {
         writer.flush_deletions(&self.marker)
     }
 
-    /// Has the cluster check each key of the target, so that rounds delete those that it lacks.
+    /// Deletes the keys that the cluster lacks.
     fn delete_other_keys(
         &mut self,
         (writer, feed): (&mut TargetWriter, &mut FeedConnection),
         report: &mut TransferReport,
     ) -> io::Result<()> {
         let addresses = Vec::from_iter(writer.primaries.iter().map(|it| it.shard.address.clone()));
-        let mut scan = TargetScan::new(self.options.set_aside);
+        let mut scan = TargetScan::new();
         for address in addresses {
             let mut connection = self.server.connect(&address).map_err(as_retry)?;
             let mut check_page = |database, names: &[Bytes]| {
@@ -272,8 +338,7 @@ impl ServerExport<'_> {
                 let seen = counted(scan.seen, "key");
                 report.show_status(|_| format!("looking for other keys: {seen} seen"));
                 if scan.is_round_due() {
-                    scan.missing.sync()?;
-                    self.apply_round((writer, feed), report)?;
+                    self.catch_up((writer, feed), report)?;
                     scan.on_round();
                 }
                 Ok(())
@@ -286,25 +351,23 @@ impl ServerExport<'_> {
             failure.map_or(scanned.map_err(as_retry), Err)?;
         }
         scan.recheck((writer, feed))?;
-        scan.missing.sync()?;
-        if let Some(path) = scan.missing.path() {
-            let (keys, path) = (counted(scan.missing.keys, "key"), path.display());
-            report.notice(&format!(
-                "deleting {keys} that the cluster lacks; `redis-cli --pipe < {path}` brings them back"
-            ));
-        }
-        self.flush(writer, None, report)
+        self.catch_up((writer, feed), report)
     }
 
-    /// Applies a round while the target is still incomplete.
-    fn apply_round(
+    /// Runs the waiting deletions, and a round if there is room, while the target is still incomplete.
+    fn catch_up(
         &mut self,
         (writer, feed): (&mut TargetWriter, &mut FeedConnection),
         report: &mut TransferReport,
     ) -> io::Result<()> {
+        if self.is_full {
+            return writer.flush_deletions(&self.marker);
+        }
         let start = match feed.begin_round() {
             // The names stay for the next one.
-            Err(why) if matches!(Setback::of(&why), Some(Setback::Unavailable(_))) => return Ok(()),
+            Err(why) if matches!(Setback::of(&why), Some(Setback::Unavailable(_))) => {
+                return self.flush(writer, None, report);
+            }
             start => start?,
         };
         self.write_keys((writer, feed), &start, BATCH_SIZE, report)?;
@@ -318,9 +381,7 @@ impl FeedSink for ServerExport<'_> {
             writer.check_roles().map(|()| writer.primaries.iter().any(|it| it.evicts))
         })?;
         if evicts {
-            report.notice(
-                "warning: the target evicts keys when it is full, and no round notices that",
-            );
+            report.notice("warning: the target evicts keys when it is full");
         }
         Ok(())
     }
@@ -332,51 +393,61 @@ impl FeedSink for ServerExport<'_> {
         report: &mut TransferReport,
     ) -> io::Result<()> {
         report.libraries = start.catalog.libraries.len() as u64;
-        let cluster_lead_ms = start.catalog.time_ms as i64 - now_ms() as i64;
         self.with_writer(|export, writer| {
-            let leads_ms = writer.primaries.iter().map(|it| it.clock_lead_ms - cluster_lead_ms);
-            if let Some(lead_ms) = leads_ms.max().filter(|lead_ms| *lead_ms > CLOCK_LEAD_MAX_MS) {
-                let seconds = lead_ms / 1_000;
-                let text = format!(
-                    "warning: the target's clock is {seconds} s ahead, so keys expire that much \
-                     earlier there"
-                );
-                report.notice(&text);
-                report.remark(text);
-            }
+            warn_of_clock(writer, &start, report);
             let has_keys = export.claim(writer, &start)?;
-            export.write_keys((writer, feed), &start, 0, report)?;
-            export.flush(writer, None, report).and_then(|()| feed.confirm())?;
-            if has_keys { export.delete_other_keys((writer, feed), report) } else { Ok(()) }
+            writer.set_aside = has_keys.then(|| SetAside::new(export.options.set_aside));
+            let written = export.write_base((writer, feed), &start, report);
+            writer
+                .set_aside
+                .take()
+                .and_then(|it| it.describe())
+                .inspect(|line| report.notice(line));
+            written
         })
     }
 
     fn store_round(
         &mut self,
         feed: &mut FeedConnection,
-        start: RoundStart,
+        mut start: RoundStart,
         report: &mut TransferReport,
     ) -> io::Result<RoundSummary> {
-        if self.room == TargetRoom::Full {
-            // No WATCH covers these deletions, so after a failure their connection must be killed.
-            self.with_writer(|export, writer| {
-                writer.primaries.iter_mut().try_for_each(Primary::kill_earlier_connections)?;
-                export.make_room(writer, feed)
-            })?;
-            self.room = TargetRoom::Little;
-            return Err(Setback::Retry("the target is full; raise its maxmemory".into()).into());
-        }
         self.with_writer(|export, writer| {
+            export.attempts += 1;
+            if export.is_full {
+                export.make_room(writer, feed)?;
+                export.is_full = false;
+                return Err(Setback::Retry(TARGET_FULL.into()).into());
+            }
             writer.check_roles()?;
-            let atomic_size = if writer.is_cluster() || export.room == TargetRoom::Little {
-                BATCH_SIZE
-            } else {
-                TRANSACTION_SIZE_MAX
-            };
+            let free = export.check_memory(writer, report)?;
+            start.catalog.warnings.extend((export.evictions.1 > 0).then(|| EVICTED.into()));
+            let atomic_size =
+                match writer.is_cluster() || export.attempts > TRANSACTION_ATTEMPTS_MAX {
+                    true => BATCH_SIZE,
+                    false => (free / TRANSACTION_MEMORY_FACTOR)
+                        .clamp(BATCH_SIZE as u64, TRANSACTION_SIZE_MAX as u64)
+                        as usize,
+                };
             let summary = export.write_keys((writer, feed), &start, atomic_size, report)?;
             export.flush(writer, Some(start.catalog.time_ms), report)?;
-            (export.complete_ms, export.room) = (Some(start.catalog.time_ms), TargetRoom::Enough);
+            (export.complete_ms, export.attempts) = (Some(start.catalog.time_ms), 0);
             Ok(summary)
         })
+    }
+}
+
+/// Deadlines are absolute, so a clock that is ahead removes keys early.
+fn warn_of_clock(writer: &TargetWriter, start: &RoundStart, report: &mut TransferReport) {
+    let cluster_lead_ms = start.catalog.time_ms as i64 - now_ms() as i64;
+    let leads_ms = writer.primaries.iter().map(|it| it.clock_lead_ms - cluster_lead_ms);
+    if let Some(lead_ms) = leads_ms.max().filter(|lead_ms| *lead_ms > CLOCK_LEAD_MAX_MS) {
+        let seconds = lead_ms / 1_000;
+        let text = format!(
+            "warning: the target's clock is {seconds} s ahead, so keys expire that much earlier there"
+        );
+        report.notice(&text);
+        report.remark(text);
     }
 }

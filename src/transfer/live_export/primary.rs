@@ -10,7 +10,7 @@ use kvorum_rdb::Dialect;
 use kvorum_resp::value::RespValue;
 
 use super::marker::{self, FoundMarker};
-use crate::connection::{Requester, info_value, send_transaction};
+use crate::connection::{Requester, TOO_MANY_CLIENTS, info_value, send_transaction};
 use crate::feed::Setback;
 use crate::key_scan::{DumpedKey, dump_keys, libraries_of};
 use crate::source::{LiveServer, Shard, cluster_nodes};
@@ -162,7 +162,11 @@ impl Primary {
         let cause = line.strip_prefix(EXEC_ABORT_PREFIX).unwrap_or(&line);
         let code = cause.split(' ').next().unwrap_or_default().trim_start_matches('-');
         self.is_full |= code == "OOM";
-        if TEMPORARY_CODES.contains(&code) { Err(self.setback(cause)) } else { Ok(reply) }
+        if TEMPORARY_CODES.contains(&code) || line.starts_with(TOO_MANY_CLIENTS) {
+            Err(self.setback(cause))
+        } else {
+            Ok(reply)
+        }
     }
 
     fn ask(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
@@ -183,6 +187,15 @@ impl Primary {
 
     pub(super) fn call(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
         self.ask(args).and_then(|reply| self.successful(reply))
+    }
+
+    /// The bytes that it has left below its `maxmemory`, and how many keys it has evicted.
+    pub(super) fn read_memory(&mut self) -> io::Result<(u64, u64)> {
+        let reply = self.call(&[b"INFO"])?;
+        let info = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default());
+        let number = |name| info_value(&info, name).and_then(|it| it.parse().ok()).unwrap_or(0);
+        let limit = Some(number("maxmemory")).filter(|limit| *limit > 0).unwrap_or(u64::MAX);
+        Ok((limit.saturating_sub(number("used_memory")), number("evicted_keys")))
     }
 
     pub(super) fn count_keys(&mut self) -> io::Result<u64> {

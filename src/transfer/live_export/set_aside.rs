@@ -1,12 +1,16 @@
-//! Keeps a copy of each key that an export deletes on the cluster's silence: the cluster lacks it, but
-//! no round has seen it go. It may have been deleted during a break, or it may be lost there.
+//! Keeps a copy of each value that a base deletes or replaces at an export's target. No round has seen
+//! those keys change. Clients may have changed them during a break, but the cluster may also have lost
+//! writes that only the target still has.
 //!
-//! The file has SELECT and RESTORE requests, which `redis-cli --pipe` sends to any server. So it takes
-//! every type, overwrites nothing, and is of use even if a crash has cut it.
+//! ```text
+//! DIR/TIME/deleted-db0.resp     RESTORE name deadline payload ABSTTL …
+//! DIR/TIME/replaced-db0.resp    the same, with REPLACE
+//! ```
 //!
-//! Invariant: a key's copy is synced before a request that deletes the key is sent.
+//! `redis-cli --pipe` sends such a file to any server. So it takes every type, and is of use even if a
+//! crash has cut it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -17,109 +21,133 @@ use bytes::Bytes;
 
 use kvorum_net::resp_connection::put_request;
 
-use super::writer::deadline_argument;
 use crate::backup::catalog::format_time;
 use crate::key_scan::DumpedKey;
+use crate::report::counted;
 use crate::{about, now_ms};
 
 const NAME_START: &str = "set-aside-";
-const NAME_END: &str = ".resp";
 
-/// A file is removed when a later one is made, and it has this age and so many successors.
+/// A directory is removed when a later one is made, and it has this age and so many successors.
 const AGE_MAX: Duration = Duration::from_hours(7 * 24);
-const FILES_MIN: usize = 7;
+const SUCCESSORS_MIN: usize = 7;
 
-/// The copies of one scan of the target.
-pub(super) struct SetAsideFile {
-    dir: PathBuf,
-    /// `None` before the first key.
-    file: Option<(File, PathBuf)>,
-    pub(super) keys: u64,
+/// What a base does to a key of the target.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum KeyFate {
+    Deleted = 0,
+    Replaced = 1,
 }
 
-impl SetAsideFile {
-    pub(super) fn new(dir: &Path) -> SetAsideFile {
-        SetAsideFile { dir: dir.to_owned(), file: None, keys: 0 }
+/// The copies of one base.
+pub(super) struct SetAside {
+    /// It is made for the first key.
+    dir: PathBuf,
+    /// By fate and database, each with whether it is synced.
+    files: BTreeMap<(KeyFate, u64), (File, bool)>,
+    counts: [u64; 2],
+}
+
+impl SetAside {
+    pub(super) fn new(parent: &Path) -> SetAside {
+        let time = format_time(now_ms()).replace(['-', ':'], "");
+        let dir = parent.join(format!("{NAME_START}{time}-{:04x}", fastrand::u16(..)));
+        SetAside { dir, files: BTreeMap::new(), counts: [0; 2] }
     }
 
-    /// Fails now, and not in the middle of a failover, if no file can be made in `dir`.
-    pub(super) fn check_dir(dir: &Path) -> io::Result<()> {
-        let absolute = std::path::absolute(dir).map_err(|why| explain(dir, why))?;
-        let nearest = absolute.ancestors().find(|it| it.exists()).unwrap_or(dir);
-        create_file(nearest)
-            .and_then(|(_, path)| fs::remove_file(path))
-            .map_err(|why| explain(dir, why))
+    /// Fails now, and not in the middle of a failover, if nothing can be written to `parent`.
+    pub(super) fn check_dir(parent: &Path) -> io::Result<()> {
+        let probe = || {
+            let absolute = std::path::absolute(parent)?;
+            let dir =
+                SetAside::new(absolute.ancestors().find(|it| it.exists()).unwrap_or(parent)).dir;
+            fs::create_dir(&dir).and_then(|()| fs::remove_dir(&dir))
+        };
+        probe().map_err(|why| explain(parent, why))
     }
 
     /// Appends keys of one database. [`Self::sync`] must follow.
-    pub(super) fn append(&mut self, database: u64, keys: &[(Bytes, DumpedKey)]) -> io::Result<()> {
+    pub(super) fn append(
+        &mut self,
+        (fate, database): (KeyFate, u64),
+        keys: &[(Bytes, DumpedKey)],
+    ) -> io::Result<()> {
         if keys.is_empty() {
             return Ok(());
         }
         let mut requests = Vec::new();
-        put_request(&mut requests, &[b"SELECT", database.to_string().as_bytes()]);
         for (name, key) in keys {
             let (at, payload) = (deadline_argument(key.expire_at), key.rdb_payload());
-            put_request(
-                &mut requests,
-                &[b"RESTORE", &name[..], at.as_bytes(), &payload, b"ABSTTL"],
-            );
+            let mut args = vec![b"RESTORE", &name[..], at.as_bytes(), &payload, b"ABSTTL"];
+            args.extend((fate == KeyFate::Replaced).then_some(&b"REPLACE"[..]));
+            put_request(&mut requests, &args);
         }
-        self.keys += keys.len() as u64;
-        self.write(&requests).map_err(|why| explain(&self.dir, why))
+        self.counts[fate as usize] += keys.len() as u64;
+        self.write((fate, database), &requests).map_err(|why| explain(&self.dir, why))
     }
 
-    fn write(&mut self, requests: &[u8]) -> io::Result<()> {
-        let (file, _) = match &mut self.file {
-            Some(open) => open,
-            closed => {
-                remove_old(&self.dir);
-                closed.insert(create_file(&self.dir)?)
+    fn write(&mut self, (fate, database): (KeyFate, u64), requests: &[u8]) -> io::Result<()> {
+        let (file, is_synced) = match self.files.entry((fate, database)) {
+            btree_map::Entry::Occupied(open) => open.into_mut(),
+            btree_map::Entry::Vacant(closed) => {
+                let name = format!("{}-db{database}.resp", ["deleted", "replaced"][fate as usize]);
+                closed.insert((create_file(&self.dir, &name)?, false))
             }
         };
+        *is_synced = false;
         file.write_all(requests)
     }
 
-    pub(super) fn sync(&self) -> io::Result<()> {
-        let synced = self.file.as_ref().map_or(Ok(()), |(file, _)| file.sync_data());
-        synced.map_err(|why| explain(&self.dir, why))
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        for (file, is_synced) in self.files.values_mut().filter(|(_, is_synced)| !is_synced) {
+            file.sync_data().map_err(|why| explain(&self.dir, why))?;
+            *is_synced = true;
+        }
+        Ok(())
     }
 
-    /// `None` if it has no key.
-    pub(super) fn path(&self) -> Option<&Path> {
-        self.file.as_ref().map(|(_, path)| path.as_path())
+    /// A line for the operator, if it has any key.
+    pub(super) fn describe(&self) -> Option<String> {
+        let [deleted, replaced] = self.counts.map(|count| counted(count, "key"));
+        (!self.files.is_empty()).then(|| {
+            let dir = self.dir.display();
+            format!("set aside {deleted} that the cluster lacks, and {replaced} with other values, in {dir}")
+        })
     }
+}
+
+/// A deadline for `RESTORE … ABSTTL`, where 0 means none.
+pub(super) fn deadline_argument(expire_at: Option<u64>) -> String {
+    expire_at.map_or(0, |at| at.clamp(1, i64::MAX as u64)).to_string()
 }
 
 fn explain(dir: &Path, why: io::Error) -> io::Error {
-    let what = "cannot keep a copy of the keys that only the target has; name another directory \
-                with --set-aside";
+    let what =
+        "cannot keep a copy of the target's own values; name another directory with --set-aside";
     about(what, about(dir.display(), why))
 }
 
-fn create_file(dir: &Path) -> io::Result<(File, PathBuf)> {
+fn create_file(dir: &Path, name: &str) -> io::Result<File> {
+    dir.parent().into_iter().for_each(remove_old);
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let time = format_time(now_ms()).replace(['-', ':'], "");
-    let path = dir.join(format!("{NAME_START}{time}-{:04x}{NAME_END}", fastrand::u16(..)));
-    let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(&path)?;
+    let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(dir.join(name))?;
     File::open(dir)?.sync_all()?;
-    // In case the directory is new. Its parent need not be readable.
-    let _ = File::open(dir.join("..")).and_then(|parent| parent.sync_all());
-    Ok((file, path))
+    // These may be new too. They need not be readable.
+    for parent in ["..", "../.."] {
+        let _ = File::open(dir.join(parent)).and_then(|parent| parent.sync_all());
+    }
+    Ok(file)
 }
 
-/// The newest files stay whatever the clock says. What cannot be removed stays too.
-fn remove_old(dir: &Path) {
-    let is_own = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with(NAME_START) && name.ends_with(NAME_END)
-    };
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let paths = BTreeSet::from_iter(entries.map(|it| it.path()).filter(is_own));
-    for path in paths.iter().rev().skip(FILES_MIN) {
-        let modified = fs::metadata(path).and_then(|it| it.modified());
+/// The newest directories stay whatever the clock says. What cannot be removed stays too.
+fn remove_old(parent: &Path) {
+    let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+    let own = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(NAME_START));
+    for dir in BTreeSet::from_iter(own.map(|entry| entry.path())).iter().rev().skip(SUCCESSORS_MIN)
+    {
+        let modified = fs::metadata(dir).and_then(|it| it.modified());
         if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > AGE_MAX)) {
-            let _ = fs::remove_file(path);
+            let _ = fs::remove_dir_all(dir);
         }
     }
 }
@@ -131,19 +159,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_old_files_with_enough_successors_are_removed() {
-        let dir = tempfile::tempdir().unwrap();
+    fn only_old_directories_with_enough_successors_are_removed() {
+        let parent = tempfile::tempdir().unwrap();
         let create = |name: String, age: Duration| {
-            let file = File::create(dir.path().join(name)).unwrap();
-            file.set_modified(SystemTime::now() - age).unwrap();
+            let dir = parent.path().join(name);
+            fs::create_dir(&dir).unwrap();
+            File::open(dir).unwrap().set_modified(SystemTime::now() - age).unwrap();
         };
-        create("notes.resp".into(), 2 * AGE_MAX);
-        for number in 0..FILES_MIN + 2 {
+        create("notes".into(), 2 * AGE_MAX);
+        for number in 0..SUCCESSORS_MIN + 2 {
             let age = if number == 1 { Duration::ZERO } else { 2 * AGE_MAX };
-            create(format!("{NAME_START}{number}{NAME_END}"), age);
+            create(format!("{NAME_START}{number}"), age);
         }
-        remove_old(dir.path());
-        assert!(!dir.path().join("set-aside-0.resp").exists());
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), FILES_MIN + 2);
+        remove_old(parent.path());
+        assert!(!parent.path().join("set-aside-0").exists());
+        assert_eq!(fs::read_dir(&parent).unwrap().count(), SUCCESSORS_MIN + 2);
     }
 }

@@ -1,9 +1,7 @@
-//! Finds the keys that only an export's target has. The cluster checks each name of a scan, and puts
-//! those that it lacks into its next round. So the tool keeps no list of keys. They are
-//! [set aside](super::set_aside) before that round begins.
+//! Finds the keys that only an export's target has, [sets them aside](super::set_aside), and queues
+//! their deletions. The cluster checks each name of a scan, so the tool keeps no list of keys.
 
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,16 +11,15 @@ use kvorum_ring::database::Database;
 use kvorum_runtime::time::Instant;
 
 use super::marker::is_marker;
-use super::set_aside::SetAsideFile;
+use super::set_aside::KeyFate;
 use super::writer::TargetWriter;
 use crate::feed::connection::FeedConnection;
-use crate::key_scan::PAGE_KEYS_MAX;
 
 /// The bytes of names that the cluster is asked about at once.
 const RECHECK_SIZE: usize = 64 << 10;
 
-/// A round is due after so many deletions, or this long, so that the names fit in the sources'
-/// memory.
+/// A round is due after so many deletions, or this long, so that the names of the changed keys fit in
+/// the sources' memory.
 const DELETIONS_MAX: u64 = 10_000;
 const TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -34,15 +31,15 @@ pub(super) struct TargetScan {
     size: usize,
     pub(super) seen: u64,
     /// The keys that the cluster lacks.
-    pub(super) missing: SetAsideFile,
+    missing: u64,
     /// Their number at the last round, and its time.
     last_round: (u64, Instant),
 }
 
 impl TargetScan {
-    pub(super) fn new(dir: &Path) -> TargetScan {
-        let (missing, last_round) = (SetAsideFile::new(dir), (0, Instant::now()));
-        TargetScan { names: Vec::new(), database: 0, size: 0, seen: 0, missing, last_round }
+    pub(super) fn new() -> TargetScan {
+        let last_round = (0, Instant::now());
+        TargetScan { names: Vec::new(), database: 0, size: 0, seen: 0, missing: 0, last_round }
     }
 
     /// Takes a page of the target's keys.
@@ -63,8 +60,7 @@ impl TargetScan {
                 self.names.push(name.clone());
             } else {
                 // No cluster can have it.
-                self.set_aside(writer, database, std::slice::from_ref(name))?;
-                writer.queue_deletion(database, name)?;
+                self.delete(writer, database, std::slice::from_ref(name))?;
             }
         }
         self.seen += names.len() as u64;
@@ -78,34 +74,29 @@ impl TargetScan {
     ) -> io::Result<()> {
         if !self.names.is_empty() {
             let missing = feed.recheck(self.database, &std::mem::take(&mut self.names))?;
-            self.set_aside(writer, self.database, &missing)?;
+            self.delete(writer, self.database, &missing)?;
         }
         self.size = 0;
         Ok(())
     }
 
-    fn set_aside(
+    fn delete(
         &mut self,
         writer: &mut TargetWriter,
         database: u64,
         names: &[Bytes],
     ) -> io::Result<()> {
-        for primary in &mut writer.primaries {
-            let own =
-                Vec::from_iter(names.iter().filter(|it| primary.shard.slots.has_key(it)).cloned());
-            for page in own.chunks(PAGE_KEYS_MAX) {
-                self.missing.append(database, &primary.dump(database, page)?)?;
-            }
-        }
-        Ok(())
+        self.missing += names.len() as u64;
+        writer.save((KeyFate::Deleted, database), names, &|_, _| true)?;
+        names.iter().try_for_each(|name| writer.queue_deletion(database, name))
     }
 
     pub(super) fn is_round_due(&self) -> bool {
         let (missing, at) = self.last_round;
-        self.missing.keys - missing >= DELETIONS_MAX || at.elapsed() > TIME_MAX
+        self.missing - missing >= DELETIONS_MAX || at.elapsed() > TIME_MAX
     }
 
     pub(super) fn on_round(&mut self) {
-        self.last_round = (self.missing.keys, Instant::now());
+        self.last_round = (self.missing, Instant::now());
     }
 }

@@ -2,8 +2,13 @@
 //!
 //! A single server gets each batch in one transaction with the marker. A Redis Cluster has no
 //! transaction across slots, so there the marker is written before and after the batch.
+//!
+//! Invariant: what a base sets aside is synced before a request that removes it is sent.
 
+use std::collections::BTreeMap;
 use std::io;
+
+use bytes::Bytes;
 
 use kvorum_net::resp_connection::put_request;
 use kvorum_rdb::file::KeyHeader;
@@ -12,16 +17,24 @@ use kvorum_rdb::value::RdbValue;
 
 use super::marker::{self, ExportMarker};
 use super::primary::{ExportItem, Primary, Rejection, as_retry};
+use super::set_aside::{KeyFate, SetAside, deadline_argument};
 use crate::export::adapt_value;
 use crate::feed::Setback;
+use crate::key_scan::{DumpedKey, PAGE_KEYS_MAX};
+use crate::now_ms;
 use crate::report::TransferReport;
 use crate::source::{LiveServer, Shard};
+use crate::verify::is_covered_by;
 
 /// The connections to a target. After an error it must be dropped.
 pub(super) struct TargetWriter {
     pub(super) primaries: Vec<Primary>,
     /// What the target cannot hold. The deletions of such keys are waiting.
     pub(super) rejected: Vec<Rejection>,
+    /// During a base over a target that has keys.
+    pub(super) set_aside: Option<SetAside>,
+    /// The waiting keys of that base, by database. Their old values are compared before they run.
+    replacements: BTreeMap<u64, BTreeMap<Bytes, DumpedKey>>,
     /// Whether the target's marker is known to say `applying`.
     is_applying: bool,
 }
@@ -39,7 +52,8 @@ impl TargetWriter {
         };
         let primaries =
             server.shards_of(&nodes).into_iter().map(open).collect::<io::Result<_>>()?;
-        let mut writer = TargetWriter { primaries, rejected: Vec::new(), is_applying: false };
+        let (rejected, set_aside, replacements, is_applying) = Default::default();
+        let mut writer = TargetWriter { primaries, rejected, set_aside, replacements, is_applying };
         writer.check_roles().map(|()| writer)
     }
 
@@ -54,6 +68,13 @@ impl TargetWriter {
     pub(super) fn primary_of(&mut self, name: &[u8]) -> io::Result<&mut Primary> {
         let owner = self.primaries.iter_mut().find(|primary| primary.shard.slots.has_key(name));
         Ok(owner.ok_or_else(|| Setback::Retry("a slot of the target has no primary".into()))?)
+    }
+
+    /// The least bytes that a primary has left, and how many keys all have evicted.
+    pub(super) fn read_memory(&mut self) -> io::Result<(u64, u64)> {
+        self.primaries.iter_mut().try_fold((u64::MAX, 0), |(least, sum), primary| {
+            primary.read_memory().map(|(free, evicted)| (least.min(free), sum + evicted))
+        })
     }
 
     pub(super) fn waiting_size(&self) -> usize {
@@ -84,18 +105,24 @@ impl TargetWriter {
         &mut self,
         key: KeyHeader,
         mut value: RdbValue<'_>,
+        is_base: bool,
         report: &mut TransferReport,
     ) -> io::Result<()> {
         let primary = self.primary_of(&key.name)?;
         adapt_value((key.database, &key.name), &mut value, primary.dialect, report);
-        let dump = payload::encode(&value, primary.dialect);
+        let dump = Bytes::from(payload::encode(&value, primary.dialect));
+        if is_base && self.set_aside.is_some() {
+            let new = DumpedKey::new(dump.clone(), key.expire_at);
+            self.replacements.entry(key.database).or_default().insert(key.name.clone().into(), new);
+        }
+        let primary = self.primary_of(&key.name)?;
         let misfit = if key.database >= primary.databases {
             format!("the target has {} database(s)", primary.databases)
         } else if dump.len() > primary.argument_size_max {
             format!("its {} bytes exceed the target's proto-max-bulk-len", dump.len())
         } else {
             let at = deadline_argument(key.expire_at);
-            let args = [b"RESTORE", &key.name[..], at.as_bytes(), &dump, b"REPLACE", b"ABSTTL"];
+            let args = [b"RESTORE", &key.name[..], at.as_bytes(), &dump[..], b"REPLACE", b"ABSTTL"];
             primary.queue(
                 key.database,
                 &args,
@@ -104,6 +131,51 @@ impl TargetWriter {
             return Ok(());
         };
         self.reject((ExportItem::Key(key.database, key.name), misfit))
+    }
+
+    /// Whether the target has a value for `key` that is more than twice as large. Their encodings
+    /// differ, so a small difference says nothing.
+    pub(super) fn has_larger_value(
+        &mut self,
+        key: &KeyHeader,
+        value: &RdbValue<'_>,
+    ) -> io::Result<bool> {
+        let primary = self.primary_of(&key.name)?;
+        if key.database >= primary.databases {
+            return Ok(false);
+        }
+        let size = payload::encode(value, primary.dialect).len();
+        let old = primary.dump(key.database, &[Bytes::copy_from_slice(&key.name)])?;
+        Ok(old.first().is_some_and(|(_, old)| old.size() > 2 * size))
+    }
+
+    /// Sets aside those of these keys whose values at the target `is_wanted`, if this is a base.
+    pub(super) fn save(
+        &mut self,
+        (fate, database): (KeyFate, u64),
+        names: &[Bytes],
+        is_wanted: &dyn Fn(&Bytes, &DumpedKey) -> bool,
+    ) -> io::Result<()> {
+        let Some(set_aside) = &mut self.set_aside else { return Ok(()) };
+        for primary in self.primaries.iter_mut().filter(|primary| database < primary.databases) {
+            let own = names.iter().filter(|name| primary.shard.slots.has_key(name));
+            for page in Vec::from_iter(own.cloned()).chunks(PAGE_KEYS_MAX) {
+                let mut old = primary.dump(database, page)?;
+                old.retain(|(name, key)| is_wanted(name, key));
+                set_aside.append((fate, database), &old)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the copies durable that the waiting requests need.
+    fn sync_copies(&mut self) -> io::Result<()> {
+        for (database, new) in std::mem::take(&mut self.replacements) {
+            let (names, now_ms) = (Vec::from_iter(new.keys().cloned()), now_ms());
+            let differs = |name: &Bytes, old: &DumpedKey| !is_covered_by(old, &new[name], now_ms);
+            self.save((KeyFate::Replaced, database), &names, &differs)?;
+        }
+        self.set_aside.as_mut().map_or(Ok(()), SetAside::sync)
     }
 
     /// An older value must not stand in for one that was rejected.
@@ -117,6 +189,7 @@ impl TargetWriter {
 
     /// Runs the waiting deletions on a target that is full, and so rejects any transaction.
     pub(super) fn flush_deletions(&mut self, marker: &ExportMarker) -> io::Result<()> {
+        self.sync_copies()?;
         if self.waiting_size() > 0 {
             let primary = self.primary_of(marker::NAME)?;
             marker.check(primary.watch_marker()?.as_ref())?;
@@ -134,6 +207,7 @@ impl TargetWriter {
         marker: &mut ExportMarker,
         complete_ms: Option<u64>,
     ) -> io::Result<()> {
+        self.sync_copies()?;
         let mut rejected = Vec::new();
         if self.is_cluster() && self.waiting_size() > 0 {
             if !self.is_applying {
@@ -172,9 +246,4 @@ pub(super) fn commit_step(
     let mut step = Vec::new();
     marker.put_step(complete_ms, &mut step);
     primary.commit(&step).inspect(|_| marker.on_stored())
-}
-
-/// A deadline for `RESTORE … ABSTTL`, where 0 means none.
-pub(super) fn deadline_argument(expire_at: Option<u64>) -> String {
-    expire_at.map_or(0, |at| at.clamp(1, i64::MAX as u64)).to_string()
 }

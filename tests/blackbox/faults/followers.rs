@@ -8,12 +8,11 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use crate::harness::degraded::AnySetup;
-use crate::harness::nodes::Nodes;
+use crate::harness::nodes::{Launch, Nodes};
 use crate::harness::schedule::Fault;
 use crate::harness::{Plan, Totals, WITHIN, dynamo, eventually, linear, regions};
 use crate::moving::follower::Follower;
 use crate::support::client::Value;
-use crate::support::cluster::Cluster;
 use crate::support::env::env_or;
 use crate::support::hosts::tool_at;
 use crate::support::redis::Redis;
@@ -29,7 +28,7 @@ struct Witnesses {
     tools: [Follower; 2],
     target: Redis,
     fresh: Redis,
-    restored: Cluster,
+    restored: Nodes,
 }
 
 fn path_in(dir: &Path, name: &str) -> String {
@@ -68,13 +67,11 @@ impl Witnesses {
             Follower::start_at(port(0), &["backup", &backups], "200ms"),
             Follower::start_at(port(1), &export, "200ms"),
         ];
-        Witnesses {
-            dir,
-            tools,
-            target,
-            fresh: Redis::start(""),
-            restored: Cluster::start(1, 1, 1, 1),
-        }
+        let flags = "--n 1 --w 1".to_owned();
+        let mut restored =
+            Nodes::new(Launch { size: 1, flags, has_memory_limit: true, ..Launch::default() });
+        restored.start().expect("a single node starts");
+        Witnesses { dir, tools, target, fresh: Redis::start(""), restored }
     }
 
     /// Returns the number of keys that it has compared.
@@ -97,8 +94,9 @@ impl Witnesses {
     }
 
     fn check_backup(&self, port: u16) -> Result<(), String> {
-        let (copy, backups) = (self.restored.address(1), path_in(self.dir.path(), "backups"));
-        self.restored.client(1).run("FLUSHALL").unwrap();
+        let (copy, backups) =
+            (self.restored.client_addresses()[0].1, path_in(self.dir.path(), "backups"));
+        self.restored.request(1, "FLUSHALL")?;
         run_tool(copy.port(), &["restore", &backups, "--prefix", ""])?;
         run_tool(port, &["import", &format!("redis://{copy}"), "--verify"])
     }

@@ -174,3 +174,16 @@ fn restarted_node_remembers_a_follower_that_has_died_but_none_that_has_stopped()
         );
     }
 }
+
+#[test]
+fn new_feed_of_a_tool_replaces_the_one_of_its_lost_connection() {
+    let cluster = Cluster::start(1, 1, 1, 1);
+    let follow = |run: u32| {
+        let mut client = cluster.client(1);
+        let reply = client.run(&format!("KV.BACKUP FOLLOW BACKUP {run}")).unwrap();
+        (reply.error_code().map(str::to_owned), client)
+    };
+    let feeds = [1, 1, 1, 1, 1, 2, 3, 4, 5].map(follow);
+    assert!(feeds[..8].iter().all(|(code, _)| code.is_none()));
+    assert_eq!(feeds[8].0.as_deref(), Some("TRYAGAIN"));
+}

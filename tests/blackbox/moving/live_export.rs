@@ -43,7 +43,7 @@ fn data_moves_in_and_back_with_a_cut_over_under_a_pause() {
     assert_eq!(redis.run("GET text"), Value::bulk("hello"));
     let exporter = Follower::start(&cluster, &["export", url, "--replace"]);
     assert_equal(&cluster, url);
-    exporter.await_output("deleting 1 key that the cluster lacks");
+    exporter.await_output("set aside 1 key that the cluster lacks, and 0 keys");
     assert!(succeed(&cluster, &["status"]).contains("export: last round"));
     run_all(&mut cluster.client(3), "FLUSHALL");
     fill(&mut cluster.client(3));
@@ -152,7 +152,10 @@ fn key_that_the_target_cannot_hold_is_named_or_skipped() {
     exporter.await_exit(false, "key \"doc\" does not fit");
     assert_eq!(redis.run("HGET kvorum:export state"), Value::bulk("applying"));
     run_all(&mut cluster.client(1), "SELECT 5\nSET far 1");
-    let output = succeed(&cluster, &["export", url, "--skip-unsupported"]);
+    let dir = tempfile::tempdir().unwrap();
+    let set_aside = dir.path().to_str().unwrap();
+    let output =
+        succeed(&cluster, &["export", url, "--skip-unsupported", "--set-aside", set_aside]);
     assert!(
         output.contains("\n  key \"doc\"") && output.contains("\n  key \"far\" of"),
         "{output}"
@@ -263,14 +266,54 @@ fn redis_cluster_whose_marker_was_deleted_is_left_alone() {
     assert_eq!(other[0].run("DBSIZE"), Value::Integer(1));
 }
 
-/// Sends the only file in `dir` to a server, as the exporter advises.
+/// Sends the files that one base has set aside in `dir` to a server, as the manual says.
 fn bring_back(dir: &Path, port: u16) {
-    let files = Vec::from_iter(fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()));
-    let [file] = &files[..] else { panic!("{files:?}") };
-    let mut cli = Command::new("redis-cli");
-    cli.args(["-p", &port.to_string(), "--pipe"]).stdin(fs::File::open(file).unwrap());
-    let output = cli.output().expect("redis-cli is installed");
-    assert!(output.status.success(), "{output:?}");
+    let paths_in =
+        |dir: &Path| Vec::from_iter(fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()));
+    let bases = paths_in(dir);
+    let [base] = &bases[..] else { panic!("{bases:?}") };
+    for file in paths_in(base) {
+        let (_, database) = file.file_stem().unwrap().to_str().unwrap().split_once("-db").unwrap();
+        let mut cli = Command::new("redis-cli");
+        cli.args(["-p", &port.to_string(), "-n", database, "--pipe"]);
+        let output = cli.stdin(fs::File::open(&file).unwrap()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+}
+
+#[test]
+fn values_that_a_return_to_a_snapshot_rolls_back_are_set_aside() {
+    let (redis, mut cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    fill(&mut cluster.client(1));
+    run_all(&mut cluster.client(1), "SAVE");
+    let exporter = Follower::start(&cluster, &["export", &redis.url()]);
+    run_all(&mut cluster.client(1), "SET text new\nSADD set c\nPERSIST number");
+    write_and_await(&cluster, 1, "SET added 1", &redis.url());
+    let digest = |key| redis.run(&format!("DEBUG DIGEST-VALUE {key}"));
+    let before = ["text", "set", "number", "added"].map(digest);
+    cluster.kill(1);
+    cluster.restore_snapshot(1);
+    cluster.restart(1);
+    exporter.await_output("set aside 1 key that the cluster lacks, and 3 keys with other values");
+    bring_back(&exporter.path("kvorum-export"), cluster.address(1).port());
+    write_and_await(&cluster, 1, "DEL none", &redis.url());
+    assert_eq!(["text", "set", "number", "added"].map(digest), before);
+}
+
+#[test]
+fn round_above_a_limit_of_the_target_comes_in_batches_and_evictions_stop_a_cut_over() {
+    let redis = Redis::start("client-query-buffer-limit 2mb\nmaxmemory-clients 4mb");
+    let (cluster, url) = (Cluster::start(1, 1, 1, 1), &redis.url());
+    let exporter = Follower::start(&cluster, &["export", url]);
+    let large = "for n = 1, 100 do redis.call('SETRANGE', n, 100000, 'x') end";
+    cluster.client(1).call(&["EVAL", large, "0"]).unwrap();
+    write_and_await(&cluster, 1, "PEXPIRE 1 3600000", url);
+    redis.run("CONFIG SET maxmemory-policy volatile-lru maxmemory 5mb");
+    redis.await_reply("INFO stats", "evicted_keys:1");
+    redis.run("CONFIG SET maxmemory 0");
+    redis.await_reply("HGET kvorum:export warnings", "evicted");
+    exporter.signal(Signal::TERM);
+    exporter.await_exit(false, "the target has evicted keys: 1 key");
 }
 
 #[test]
@@ -282,7 +325,9 @@ fn keys_that_an_import_has_missed_are_set_aside() {
     fail(&cluster, &[&export("/dev/null/x")[..], &[&redis.url()]].concat(), &["--set-aside"]);
     assert_eq!(redis.run("DEBUG DIGEST"), digest);
     let args = export(dir.path().to_str().unwrap());
-    assert!(succeed(&cluster, &[&args[..], &[&redis.url()]].concat()).contains("deleting 16 keys"));
+    assert!(
+        succeed(&cluster, &[&args[..], &[&redis.url()]].concat()).contains("set aside 16 keys")
+    );
     assert_eq!(redis.run("DBSIZE"), Value::Integer(0));
     bring_back(dir.path(), redis.port);
     assert_eq!(redis.run("DEBUG DIGEST"), digest);
@@ -302,4 +347,64 @@ fn keys_of_an_only_replica_that_returns_empty_are_set_aside() {
     bring_back(&exporter.path("kvorum-export"), cluster.address(1).port());
     write_and_await(&cluster, 1, "DEL none", &redis.url());
     assert_eq!(redis.run("DBSIZE"), Value::Integer(101));
+}
+
+#[test]
+fn full_target_takes_smaller_values_and_other_keys_after_a_break() {
+    let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    let write_all = |prefix: &str, size: &str| {
+        let script = "for n = 1, 8 do redis.call('DEL', ARGV[1] .. n) \
+                      redis.call('SETRANGE', ARGV[1] .. n, ARGV[2], 'x') end";
+        assert_eq!(
+            cluster.client(1).call(&["EVAL", script, "0", prefix, size]).unwrap(),
+            Value::Nil
+        );
+    };
+    write_all("old:", "1000000");
+    let _exporter = Follower::start(&cluster, &["export", &redis.url()]);
+    redis.run("CONFIG SET maxmemory 16mb");
+    run_all(&mut cluster.client(1), "FLUSHALL");
+    write_all("new:", "1000000");
+    write_and_await(&cluster, 1, "DEL none", &redis.url());
+    redis.run("CONFIG SET maxmemory 5mb");
+    write_all("new:", "10");
+    write_and_await(&cluster, 1, "DEL none", &redis.url());
+}
+
+#[test]
+fn exporter_waits_for_a_target_at_maxclients() {
+    let (redis, cluster) =
+        (Redis::start("user mover on >word ~* &* +@all"), Cluster::start(1, 1, 1, 1));
+    let exporter =
+        Follower::start(&cluster, &["export", &redis.url().replace("//", "//mover:word@")]);
+    let mut admin = redis.client();
+    run_all(&mut admin, "CONFIG SET maxclients 1\nCLIENT KILL USER mover");
+    exporter.await_output("waiting: ");
+    run_all(&mut admin, "CONFIG SET maxclients 100");
+    write_and_await(&cluster, 1, "SET key 1", &redis.url());
+}
+
+#[test]
+fn target_keeps_the_writes_of_a_lost_region_and_a_cut_over_fails_without_them() {
+    let options = Options::new(6, 3, 1, 2).together().regions("eu eu eu us us us").cuttable();
+    let (redis, mut cluster) =
+        (Redis::start(""), Cluster::with(options.args("--home any --vnodes 4")));
+    let url = &redis.url();
+    write_and_await(&cluster, 1, "DEL none", url);
+    run_all(&mut cluster.client(1), "SET key old");
+    let exporter = Follower::start(&cluster, &["export", url]);
+    cluster.await_settled();
+    cluster.partition(&[1, 2, 3], &[4, 5, 6]);
+    write_and_await(&cluster, 1, "SET key new", url);
+    redis.await_reply("HGET kvorum:export warnings", "n4, n5, n6");
+    (1..=3).for_each(|node| cluster.kill(node));
+    exporter.await_output("only on n1, n2, n3; the target may have them");
+    assert_eq!(redis.run("GET key"), Value::bulk("new"));
+    drop(exporter);
+    let dir = tempfile::tempdir().unwrap();
+    let set_aside = dir.path().to_str().unwrap();
+    let (status, output) = cluster.tool(4, &["export", url, "--replace", "--set-aside", set_aside]);
+    assert!(!status.success() && output.contains("--allow-stale accepts"), "{output}");
+    let (status, output) = cluster.tool(4, &["export", url, "--allow-stale"]);
+    assert!(status.success() && output.contains("may be missing"), "{output}");
 }

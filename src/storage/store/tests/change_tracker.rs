@@ -106,11 +106,10 @@ fn tracker_breaks_and_frees_its_names_beyond_their_budget() {
 }
 
 #[test]
-fn only_a_missing_key_is_added_on_request() {
+fn tracker_tells_a_missing_key_from_one_with_a_value() {
     let store = open(&SimDisk::default(), 0).store;
     store.write(VNODES[0], NOW, |keys| keys.put_plain(b"here", b"", ACTOR, &mut BytesMut::new()));
     let tracker = ChangeTracker::new(&store, FOLLOWED, &NameBudget::new(1 << 10));
-    let added =
-        [b"here", b"gone"].map(|key| tracker.record_if_missing(VNODES[0], key, NOW).unwrap());
-    assert_eq!((added, tracker.begin_round(1, NOW).unwrap().keys), ([false, true], 1));
+    let lacks = [b"here", b"gone"].map(|key| tracker.lacks_key(VNODES[0], key, NOW).unwrap());
+    assert_eq!(lacks, [false, true]);
 }
