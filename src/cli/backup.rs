@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
@@ -124,7 +125,7 @@ fn back_up_to_file(flags: &ArgMatches, report: &mut TransferReport) -> io::Resul
     if !is_dir && (keep.is_some() || given.as_os_str().as_encoded_bytes().ends_with(b"/")) {
         return Err(io::Error::other(format!("{} is not a directory", given.display())));
     }
-    let name = BackupNames::SINGLE.current();
+    let name = BackupNames::SINGLE.at(SystemTime::now());
     let path = if is_dir { given.join(&name) } else { given.clone() };
     // After an accident, `backup` is easily typed for `restore`.
     let question = format!("Replace {} by a new backup?", path.display());

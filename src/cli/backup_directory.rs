@@ -21,9 +21,9 @@ impl BackupNames {
     pub(super) const SINGLE: BackupNames = BackupNames(".backup");
     pub(super) const BASES: BackupNames = BackupNames(BASE_NAME_END);
 
-    /// The name of a backup that begins now.
-    pub(super) fn current(self) -> String {
-        let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    /// The name of a backup of this time.
+    pub(super) fn at(self, time: SystemTime) -> String {
+        let time = humantime::format_rfc3339_seconds(time).to_string();
         format!("{NAME_START}{}{}", time.replace(['-', ':'], ""), self.0)
     }
 

@@ -8,8 +8,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -72,15 +71,15 @@ impl<'a> ContinuousBackup<'a> {
         }
     }
 
-    /// A name has whole seconds, and no file may be replaced.
-    fn unused_name(&self) -> String {
+    /// The name for a base of the cluster's `time`. It has whole seconds, and replaces no file.
+    fn unused_name(&self, mut time: SystemTime) -> String {
         loop {
-            let name = BackupNames::BASES.current();
+            let name = BackupNames::BASES.at(time);
             let path = self.dir.join(&name);
             if !path.exists() && !path.with_extension(CHANGES_EXTENSION).exists() {
                 return name;
             }
-            thread::sleep(Duration::from_millis(100));
+            time += Duration::from_secs(1);
         }
     }
 }
@@ -93,9 +92,11 @@ impl FeedSink for ContinuousBackup<'_> {
         report: &mut TransferReport,
     ) -> io::Result<()> {
         self.changes = None;
-        BackupHistory::read(self.dir)?.check_cluster(start.cluster())?;
+        let history = BackupHistory::read(self.dir)?;
+        history.check_cluster(start.cluster())?;
+        history.leftovers.iter().for_each(|path| _ = fs::remove_file(path));
         remove_leftovers(self.dir, |name| BackupNames::BASES.contains(name));
-        let (name, began_at) = (self.unused_name(), Instant::now());
+        let (name, began_at) = (self.unused_name(UNIX_EPOCH + start.time()), Instant::now());
         // Also now, because the disk may be full.
         self.remove_old(&name, report);
         let base = self.dir.join(&name);

@@ -104,7 +104,7 @@ impl<'a> KeyLoader<'a> {
             may_follow_run: true,
             differing: Default::default(),
             first_keys: BTreeMap::new(),
-            now_ms: now_ms(),
+            now_ms: target.map_or_else(now_ms, |target| target.clock.now_ms()),
         }
     }
 

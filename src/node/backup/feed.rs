@@ -152,8 +152,11 @@ impl Feed {
         Ok(missing)
     }
 
-    /// Ends the feed, and tells the members that no more rounds are due.
+    /// Ends the feed. If it has announced rounds, it tells the members that no more are due.
     pub async fn stop(mut self) {
+        if self.announcements.is_empty() {
+            return;
+        }
         // Or one could arrive later.
         for announcement in std::mem::take(&mut self.announcements) {
             drop(announcement.await);

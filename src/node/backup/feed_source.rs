@@ -13,6 +13,7 @@ use kvorum_storage::store::change_tracker::{ChangeTracker, TrackerBreak};
 use kvorum_storage::store::name_set::NameBudget;
 use kvorum_storage::store::point_in_time::PointInTime;
 use kvorum_transfer::backup::create::SOURCE_FAILED;
+use kvorum_transfer::feed::NAMES_OVERFLOW;
 
 use super::Backups;
 use super::message::capture_of_round;
@@ -65,7 +66,7 @@ impl FeedSource {
         let replaced = self.has_other_store.load(Ordering::Relaxed).then_some(TrackerBreak::Closed);
         Some(match self.trackers().iter().find_map(|it| it.broken()).or(replaced) {
             Some(TrackerBreak::Cleared) => "has been flushed, or has given keys to another node",
-            Some(TrackerBreak::Overflow) => "has no memory left for the names of the changed keys",
+            Some(TrackerBreak::Overflow) => NAMES_OVERFLOW,
             Some(TrackerBreak::Closed) => "has reloaded its keys",
             None if *self.placement != *placement => "has learned of a change of the keyspaces",
             None => return None,

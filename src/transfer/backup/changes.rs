@@ -32,7 +32,7 @@ use crate::report::TransferReport;
 pub(super) const MAGIC: &[u8; 8] = b"KVCHANGE";
 const VERSION: u32 = 1;
 
-const HEADER_SIZE: usize = 28;
+pub(super) const HEADER_SIZE: usize = 28;
 
 /// The header without the history.
 fn header_of(base: &Catalog) -> Vec<u8> {

@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use kvorum_base::shared_sort::SharedSort;
 
 use super::catalog::{Catalog, format_time};
-use super::changes::{CompleteRounds, RoundsEnd, read_history};
+use super::changes::{CompleteRounds, HEADER_SIZE, RoundsEnd, read_history};
 use super::moment::{Moment, OpenChanges};
 use super::reader::BackupReader;
 use crate::report::{TransferReport, counted};
@@ -127,19 +127,21 @@ pub struct BackupHistory {
     bases: Vec<Base>,
     /// Why other files cannot be used.
     problems: Vec<String>,
+    /// The empty files of changes whose bases were not completed.
+    pub leftovers: Vec<PathBuf>,
 }
 
 impl BackupHistory {
     /// The backups in a directory, or the one that a file is, or belongs to.
     pub fn read(path: &Path) -> io::Result<BackupHistory> {
         let has_extension = |path: &Path, wanted| path.extension().is_some_and(|it| it == wanted);
-        let (mut bases, mut problems) = (Vec::new(), Vec::new());
+        let (mut bases, mut problems, mut leftovers) = (Vec::new(), Vec::new(), Vec::new());
         if !path.is_dir() {
             let base = match has_extension(path, CHANGES_EXTENSION) {
                 true => Base::read(&path.with_extension(BASE_EXTENSION))?,
                 false => Base::read(path)?,
             };
-            return Ok(BackupHistory { bases: vec![base], problems });
+            return Ok(BackupHistory { bases: vec![base], problems, leftovers });
         }
         for entry in fs::read_dir(path).map_err(|why| about(path.display(), why))? {
             let path = entry?.path();
@@ -151,7 +153,10 @@ impl BackupHistory {
             } else if has_extension(&path, CHANGES_EXTENSION)
                 && !path.with_extension(BASE_EXTENSION).exists()
             {
-                problems.push(format!("{}: its backup is missing", path.display()));
+                match fs::metadata(&path).is_ok_and(|file| file.len() <= HEADER_SIZE as u64) {
+                    true => leftovers.push(path),
+                    false => problems.push(format!("{}: its backup is missing", path.display())),
+                }
             }
         }
         let is_followed = |base: &&Base| base.path.to_string_lossy().ends_with(BASE_NAME_END);
@@ -160,7 +165,7 @@ impl BackupHistory {
         }
         bases.shared_sort_by_key(|base| base.catalog.time_ms);
         problems.shared_sort();
-        Ok(BackupHistory { bases, problems })
+        Ok(BackupHistory { bases, problems, leftovers })
     }
 
     /// Fails if it has a backup of a cluster with another name.

@@ -9,7 +9,7 @@ use kvorum_runtime::thread::sleep;
 use kvorum_runtime::time::Instant;
 
 use super::connection::{FeedConnection, RoundStart, RoundSummary};
-use super::{FollowerKind, Setback};
+use super::{FollowerKind, NAMES_OVERFLOW, Setback};
 use crate::printable;
 use crate::report::{TransferReport, counted};
 use crate::stop_request::StopRequest;
@@ -17,6 +17,10 @@ use crate::target::{OUTAGE_MAX, TargetCluster};
 
 /// The longest interval between rounds. A node drops a feed that is not read for ten minutes.
 pub const INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// When the names of an interval do not fit on a node, it is divided by this, down to the minimum.
+const OVERFLOW_DIVISOR: u32 = 4;
+const SHORTENED_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// A pause is so many times as long as its round, which bounds the cluster's work. Without a limit,
 /// each pause could make the next round longer.
@@ -125,9 +129,20 @@ impl<'a> Follower<'a> {
             if let Some(Setback::NodeLost(_) | Setback::Unavailable(_)) = Setback::of(&why) {
                 self.cluster.prefer_next_member();
             }
+            if why.to_string().ends_with(NAMES_OVERFLOW) {
+                self.shorten_interval();
+            }
             self.await_stable_members();
         }
         Ok(())
+    }
+
+    /// Or a steady load would break every feed, and leave only bases.
+    fn shorten_interval(&mut self) {
+        if let Some(interval) = self.interval.as_mut().filter(|it| **it > SHORTENED_INTERVAL_MIN) {
+            *interval = (*interval / OVERFLOW_DIVISOR).max(SHORTENED_INTERVAL_MIN);
+            self.report.notice(&format!("a round now begins every {interval:.1?}"));
+        }
     }
 
     /// Stores a base and its rounds. Returns the reason for another base, or `None` at the end.
@@ -174,7 +189,9 @@ impl<'a> Follower<'a> {
         let asked_at = start.asked_at;
         let summary = self.sink.store_round(feed, start, self.report)?;
         self.synced_at = Some(asked_at);
-        feed.confirm().and_then(|()| feed.announce()).map(|()| summary)
+        feed.confirm()?;
+        // A single export must not pass for a follower that has died.
+        self.interval.map_or(Ok(()), |_| feed.announce()).map(|()| summary)
     }
 
     /// Repeats `step` while its setbacks leave the feed intact.

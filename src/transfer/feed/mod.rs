@@ -17,6 +17,9 @@ use std::{error, fmt, io};
 /// What a node's error says while a restore or an import keeps it from being followed.
 pub const UNFINISHED_COPY: &str = "the cluster is being filled";
 
+/// How a node's error ends if more keys have changed within a round than it can remember.
+pub const NAMES_OVERFLOW: &str = "has no memory left for the names of the changed keys";
+
 /// What a follower does with its rounds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FollowerKind {

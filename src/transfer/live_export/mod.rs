@@ -185,9 +185,10 @@ impl ServerExport<'_> {
             self.is_full = false;
             return Err(Setback::Break(TARGET_FULL.into()).into());
         }
-        // An earlier export may have made room too. Where that is not allowed, it has not.
+        // No WATCH covers the writes to a Redis Cluster, or deletions that have made room. Where this
+        // is not allowed, no export has made room.
         match writer.primaries.iter_mut().try_for_each(Primary::kill_earlier_connections) {
-            Err(why) if Setback::of(&why).is_some() => return Err(why),
+            Err(why) if writer.is_cluster() || Setback::of(&why).is_some() => return Err(why),
             _ => self.evictions = (writer.read_memory()?.1, 0),
         }
         writer.flush(&mut self.marker, None)?;
@@ -430,10 +431,11 @@ impl FeedSink for ServerExport<'_> {
                         .clamp(BATCH_SIZE as u64, TRANSACTION_SIZE_MAX as u64)
                         as usize,
                 };
+            writer.take_deleted();
             let summary = export.write_keys((writer, feed), &start, atomic_size, report)?;
             export.flush(writer, Some(start.catalog.time_ms), report)?;
             (export.complete_ms, export.attempts) = (Some(start.catalog.time_ms), 0);
-            Ok(summary)
+            Ok(RoundSummary { deleted: writer.take_deleted(), ..summary })
         })
     }
 }

@@ -43,6 +43,13 @@ pub(super) enum ExportItem {
     Libraries,
 }
 
+/// What a reply answers.
+enum WaitingRequest {
+    Restore(ExportItem),
+    Deletion,
+    Other,
+}
+
 /// What the server has rejected, and the reason.
 pub(super) type Rejection = (ExportItem, String);
 
@@ -64,9 +71,11 @@ pub(super) struct Primary {
     pub(super) clock_lead_ms: i64,
     /// The source texts of its function libraries, once the waiting requests have run.
     pub(super) libraries: Vec<Vec<u8>>,
-    /// Encoded requests, and what each restores.
+    /// How many keys its deletions have found. It removes expired keys itself.
+    pub(super) deleted: u64,
+    /// Encoded requests, and what each does.
     requests: Vec<u8>,
-    items: Vec<Option<ExportItem>>,
+    items: Vec<WaitingRequest>,
     /// The database that they leave selected.
     database: u64,
 }
@@ -90,15 +99,12 @@ impl Primary {
             is_full: false,
             clock_lead_ms: 0,
             libraries: Vec::new(),
+            deleted: 0,
             requests: Vec::new(),
             items: Vec::new(),
             database: 0,
         };
-        primary.learn_server()?;
-        if primary.identity.is_some() {
-            primary.kill_earlier_connections()?;
-        }
-        Ok(primary)
+        primary.learn_server().map(|()| primary)
     }
 
     fn learn_server(&mut self) -> io::Result<()> {
@@ -258,17 +264,29 @@ impl Primary {
         self.requests.len()
     }
 
-    /// Adds a request in `database`.
-    pub(super) fn queue(&mut self, database: u64, args: &[&[u8]], restored: Option<ExportItem>) {
+    /// Adds a request in `database` that restores `item`.
+    pub(super) fn queue(&mut self, database: u64, args: &[&[u8]], item: ExportItem) {
+        self.push(database, args, WaitingRequest::Restore(item));
+    }
+
+    pub(super) fn queue_deletion(&mut self, database: u64, name: &[u8]) {
+        self.push(database, &[b"UNLINK", name], WaitingRequest::Deletion);
+    }
+
+    pub(super) fn queue_library_flush(&mut self) {
+        self.push(0, &[b"FUNCTION", b"FLUSH"], WaitingRequest::Other);
+    }
+
+    fn push(&mut self, database: u64, args: &[&[u8]], request: WaitingRequest) {
         self.select(database);
         put_request(&mut self.requests, args);
-        self.items.push(restored);
+        self.items.push(request);
     }
 
     fn select(&mut self, database: u64) {
         if std::mem::replace(&mut self.database, database) != database {
             put_request(&mut self.requests, &[b"SELECT", database.to_string().as_bytes()]);
-            self.items.push(None);
+            self.items.push(WaitingRequest::Other);
         }
     }
 
@@ -287,7 +305,7 @@ impl Primary {
     /// Runs the waiting requests and then `last`, which is encoded, as one transaction.
     pub(super) fn commit(&mut self, last: &[u8]) -> io::Result<Vec<Rejection>> {
         self.select(0);
-        self.items.push(None);
+        self.items.push(WaitingRequest::Other);
         self.requests.extend_from_slice(last);
         send_transaction(&mut self.connection, &std::mem::take(&mut self.requests));
         for _ in 0..=self.items.len() {
@@ -312,14 +330,20 @@ impl Primary {
         let mut rejected = Vec::new();
         for (item, reply) in std::mem::take(&mut self.items).into_iter().zip(replies) {
             match (item, self.check_temporary(reply)?) {
-                (Some(item), RespValue::Error(text)) => {
+                (WaitingRequest::Restore(item), RespValue::Error(text)) if is_of_value(&text) => {
                     rejected.push((item, printable(&text)));
                 }
+                (WaitingRequest::Deletion, RespValue::Integer(1)) => self.deleted += 1,
                 (_, reply) => drop(self.successful(reply)?),
             }
         }
         Ok(rejected)
     }
+}
+
+/// Whether an error may be about the value. The others would meet every key.
+fn is_of_value(error: &[u8]) -> bool {
+    error.starts_with(b"ERR ") && !error.starts_with(b"ERR unknown command")
 }
 
 /// The failure of a connection, which only a wrong login makes final.

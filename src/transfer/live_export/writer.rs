@@ -77,6 +77,11 @@ impl TargetWriter {
         })
     }
 
+    /// How many keys the deletions have found since the last call.
+    pub(super) fn take_deleted(&mut self) -> u64 {
+        self.primaries.iter_mut().map(|primary| std::mem::take(&mut primary.deleted)).sum()
+    }
+
     pub(super) fn waiting_size(&self) -> usize {
         self.primaries.iter().map(Primary::waiting_size).sum()
     }
@@ -84,11 +89,7 @@ impl TargetWriter {
     pub(super) fn queue_libraries(&mut self, texts: &[Vec<u8>]) {
         for primary in self.primaries.iter_mut().filter(|primary| primary.libraries != texts) {
             let dump = payload::encode_libraries(texts.iter().map(Vec::as_slice));
-            primary.queue(
-                0,
-                &[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"],
-                Some(ExportItem::Libraries),
-            );
+            primary.queue(0, &[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"], ExportItem::Libraries);
             primary.libraries = texts.to_vec();
         }
     }
@@ -96,7 +97,7 @@ impl TargetWriter {
     pub(super) fn queue_deletion(&mut self, database: u64, name: &[u8]) -> io::Result<()> {
         let primary = self.primary_of(name)?;
         if database < primary.databases && name.len() <= primary.argument_size_max {
-            primary.queue(database, &[b"UNLINK", name], None);
+            primary.queue_deletion(database, name);
         }
         Ok(())
     }
@@ -123,11 +124,7 @@ impl TargetWriter {
         } else {
             let at = deadline_argument(key.expire_at);
             let args = [b"RESTORE", &key.name[..], at.as_bytes(), &dump[..], b"REPLACE", b"ABSTTL"];
-            primary.queue(
-                key.database,
-                &args,
-                Some(ExportItem::Key(key.database, key.name.clone())),
-            );
+            primary.queue(key.database, &args, ExportItem::Key(key.database, key.name.clone()));
             return Ok(());
         };
         self.reject((ExportItem::Key(key.database, key.name), misfit))
@@ -180,8 +177,11 @@ impl TargetWriter {
 
     /// An older value must not stand in for one that was rejected.
     fn reject(&mut self, rejection: Rejection) -> io::Result<()> {
-        if let (ExportItem::Key(database, name), _) = &rejection {
-            self.queue_deletion(*database, name)?;
+        match &rejection.0 {
+            ExportItem::Key(database, name) => self.queue_deletion(*database, name)?,
+            ExportItem::Libraries => {
+                self.primaries.iter_mut().for_each(Primary::queue_library_flush)
+            }
         }
         self.rejected.push(rejection);
         Ok(())

@@ -158,9 +158,9 @@ fn restarted_node_remembers_a_follower_that_has_died_but_none_that_has_stopped()
     for stops in [false, true] {
         let backup = Follower::start(&cluster, &["backup", temp.path().to_str().unwrap()]);
         if stops {
-            backup.stop(STOPPED)
+            backup.stop(STOPPED);
         } else {
-            drop(backup)
+            drop(backup);
         }
         until("the time is on disk", TIMEOUT, || {
             fs::metadata(cluster.data_dir(1).join("last-backup-round"))
@@ -186,4 +186,16 @@ fn new_feed_of_a_tool_replaces_the_one_of_its_lost_connection() {
     let feeds = [1, 1, 1, 1, 1, 2, 3, 4, 5].map(follow);
     assert!(feeds[..8].iter().all(|(code, _)| code.is_none()));
     assert_eq!(feeds[8].0.as_deref(), Some("TRYAGAIN"));
+}
+
+#[test]
+fn changes_of_a_base_that_was_not_completed_are_no_damage_and_are_removed() {
+    let (cluster, temp) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let dir = temp.path().to_str().unwrap();
+    Follower::start(&cluster, &["backup", dir]).stop(STOPPED);
+    let leftover = temp.path().join("kvorum-20260101T000000Z-base.changes");
+    fs::write(&leftover, &fs::read(&files_in(temp.path(), "changes")[0]).unwrap()[..28]).unwrap();
+    succeed(&cluster, &["restore", dir, "--check"]);
+    Follower::start(&cluster, &["backup", dir]).stop(STOPPED);
+    assert!(!leftover.exists());
 }

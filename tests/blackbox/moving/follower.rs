@@ -57,28 +57,26 @@ impl Follower {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
-    /// Waits for its exit, which must be such and come with `text`.
+    /// Waits for its exit, which must be such and come with `text`. Returns its output.
     #[track_caller]
-    pub(super) fn await_exit(mut self, is_success: bool, text: &str) {
+    pub(super) fn await_exit(mut self, is_success: bool, text: &str) -> String {
         let status = poll::until("the follower exits", TIMEOUT, || {
             self.process.try_wait().unwrap().ok_or_else(|| self.output())
         });
-        assert!(
-            status.success() == is_success && self.output().contains(text),
-            "{}",
-            self.output()
-        );
+        let output = self.output();
+        assert!(status.success() == is_success && output.contains(text), "{output}");
+        output
     }
 
     /// Sends SIGTERM once it is in sync after its last break.
     #[track_caller]
-    pub(super) fn stop(self, text: &str) {
+    pub(super) fn stop(self, text: &str) -> String {
         poll::until("it is in sync", TIMEOUT, || match self.output() {
             all if all.rfind("in sync") > all.rfind("beginning") => Ok(()),
             all => Err(all),
         });
         self.signal(Signal::TERM);
-        self.await_exit(true, text);
+        self.await_exit(true, text)
     }
 }
 

@@ -117,13 +117,14 @@ fn target_converges_after_each_party_has_failed() {
 fn frozen_exporter_costs_bounded_memory_and_converges_under_eviction() {
     let limits = "--maxmemory 16mb --maxmemory-policy allkeys-random";
     let (redis, cluster) = (Redis::start(""), Cluster::with(Options::new(1, 1, 1, 1).args(limits)));
-    let exporter = Follower::start(&cluster, &["export", &redis.url()]);
+    let exporter = Follower::start_at(cluster.address(1).port(), &["export", &redis.url()], "1s");
     exporter.signal(Signal::STOP);
     let churn = "for n = 1, 20000 do local key = string.rep('k', 200) .. n \
                  redis.call('SET', key, 1) if n > 50 then redis.call('DEL', key) end end";
     assert_eq!(cluster.client(1).call(&["EVAL", churn, "0"]).unwrap().error_code(), None);
     exporter.signal(Signal::CONT);
     exporter.await_output("no memory left for the names");
+    exporter.await_output("a round now begins every 250");
     let overfill = "for n = 1, 30 do redis.call('SETRANGE', 'large:' .. n, 1000000, 'x') end";
     cluster.client(1).call(&["EVAL", overfill, "0"]).unwrap();
     write_and_await(&cluster, 1, "DEL none", &redis.url());
@@ -218,12 +219,50 @@ fn full_target_gets_the_deletions_that_make_room() {
 #[test]
 fn library_that_the_target_rejects_leaves_it_incomplete_or_is_skipped() {
     let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    let load = |text: &str| {
+        let reply = cluster.client(1).call(&["FUNCTION", "LOAD", "REPLACE", text]).unwrap();
+        assert_eq!(reply.error_code(), None);
+    };
+    load(super::LIBRARY);
     let exporter = Follower::start(&cluster, &["export", &redis.url()]);
-    let library = super::LIBRARY.replace("redis.", "server.");
-    assert_eq!(cluster.client(1).call(&["FUNCTION", "LOAD", &library]).unwrap().error_code(), None);
+    load(&super::LIBRARY.replace("redis.", "server."));
     exporter.await_exit(false, "a function library does not fit");
     assert_eq!(redis.run("HGET kvorum:export state"), Value::bulk("applying"));
     succeed(&cluster, &["export", &redis.url(), "--skip-unsupported"]);
+    assert_eq!(redis.run("FUNCTION LIST"), Value::Array(Vec::new()), "no older version stays");
+}
+
+#[test]
+fn refused_exports_leave_a_redis_cluster_and_its_exporter_alone() {
+    let (nodes, cluster) = (Redis::cluster(["0 8000", "8001 16383"]), Cluster::start(1, 1, 1, 1));
+    let (url, dir) = (&nodes[0].url(), tempfile::tempdir().unwrap());
+    run_all(&mut cluster.client(1), "MSET a 1 b 1");
+    let exporter = Follower::start(&cluster, &["export", url]);
+    fail(&Cluster::start(1, 1, 1, 1), &["export", url], &["--replace"]);
+    write_and_await(&cluster, 1, "INCR a", url);
+    assert!(!exporter.stop(CUT_OVER).contains("beginning again"));
+    nodes.iter().for_each(|node| _ = node.run("ACL SETUSER u on >p ~* +@all -restore"));
+    let (limited, set_aside) = (url.replace("//", "//u:p@"), dir.path().to_str().unwrap());
+    let args = ["export", &limited, "--replace", "--skip-unsupported", "--set-aside", set_aside];
+    fail(&cluster, &args, &["NOPERM"]);
+    assert_equal(&cluster, url);
+}
+
+#[test]
+fn expiry_does_not_pass_for_a_writer_at_the_cut_over() {
+    let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    let fill = "for n = 1, 10000 do redis.call('SET', n, 1, 'PX', 3 * n) end";
+    assert_eq!(cluster.client(1).call(&["EVAL", fill, "0"]).unwrap().error_code(), None);
+    let output = Follower::start(&cluster, &["export", &redis.url()]).stop(CUT_OVER);
+    assert!(!output.contains("warning"), "{output}");
+}
+
+#[test]
+fn single_export_does_not_hide_an_exporter_that_has_died() {
+    let ([first, second], cluster) = (["", ""].map(Redis::start), Cluster::start(1, 1, 1, 1));
+    drop(Follower::start(&cluster, &["export", &first.url()]));
+    succeed(&cluster, &["export", &second.url()]);
+    assert!(succeed(&cluster, &["status"]).contains("export: last round"));
 }
 
 #[test]
@@ -246,7 +285,6 @@ fn accepted_loss_does_not_reach_the_target() {
     cluster.restart(1);
     exporter.await_exit(false, "has accepted a loss");
     cluster.terminate(1);
-    cluster.set_args("--segment-size 1mb");
     cluster.restart(1);
     fail(&cluster, &["export", &redis.url()], &["n1 has accepted a loss"]);
     assert_eq!(redis.run("DBSIZE"), Value::Integer(401));

@@ -1,10 +1,10 @@
 //! A real `redis-server` for one test. `scripts/test.sh` installs it.
 
-use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use std::{env, fs};
 
 use tempfile::TempDir;
 
@@ -56,7 +56,11 @@ impl Redis {
              enable-debug-command local\nrepl-diskless-sync-delay 0\n{settings}\n"
         );
         fs::write(dir.path().join("redis.conf"), config).expect("a file");
-        let mut command = Command::new("redis-server");
+        // DEBUG RESTART needs the whole path.
+        let dirs = env::var_os("PATH").unwrap_or_default();
+        let found =
+            env::split_paths(&dirs).map(|dir| dir.join("redis-server")).find(|it| it.is_file());
+        let mut command = Command::new(found.unwrap_or_else(|| "redis-server".into()));
         command.arg("redis.conf").current_dir(dir.path()).stdin(Stdio::null());
         let process = command.spawn().expect("redis-server 7 or later is installed");
         let redis = Redis { process, dir, port, bus_port };
