@@ -1,0 +1,5 @@
+//! Secondary indexes of hashes and JSON documents, and the queries of `FT.*` (sans-I/O).
+
+pub mod document;
+pub mod error;
+pub mod scope;
