@@ -1,0 +1,3 @@
+//! FT.AGGREGATE.
+
+pub mod cursor;
