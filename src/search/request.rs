@@ -5,7 +5,9 @@ use std::sync::Arc;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_resp::reply::Reply;
 
+use crate::aggregate::AggregateRequest;
 use crate::aggregate::cursor::AggregateCursor;
+use crate::aggregate::part::AggregatePart;
 use crate::arguments::{quoted, unsupported, wrong_arity};
 use crate::definition::IndexDefinition;
 use crate::error::SearchError;
@@ -23,6 +25,7 @@ pub struct IndexRequest(RequestKind);
 #[derive(Debug)]
 enum RequestKind {
     Search(Box<SearchRequest>),
+    Aggregate(Box<AggregateRequest>),
     TagValues(TagValuesRequest),
     Info(Arc<IndexDefinition>),
 }
@@ -52,6 +55,7 @@ pub struct PartialResult(PartKind);
 #[derive(Debug)]
 enum PartKind {
     Search(SearchPart),
+    Aggregate(AggregatePart),
     TagValues(TagValuesPart),
     Info(IndexStatistics),
 }
@@ -83,11 +87,14 @@ impl IndexRequest {
             (b"FT.SEARCH", [_, _, query, options @ ..]) => {
                 RequestKind::Search(Box::new(SearchRequest::parse(definition, query, options)?))
             }
+            (b"FT.AGGREGATE", [_, _, query, options @ ..]) => RequestKind::Aggregate(Box::new(
+                AggregateRequest::parse(definition, query, options)?,
+            )),
             (b"FT.TAGVALS", [_, _, field]) => {
                 RequestKind::TagValues(TagValuesRequest::parse(definition, field)?)
             }
             (b"FT.INFO", [_, _]) => RequestKind::Info(definition.clone()),
-            (b"FT.SEARCH" | b"FT.TAGVALS" | b"FT.INFO", _) => {
+            (b"FT.SEARCH" | b"FT.AGGREGATE" | b"FT.TAGVALS" | b"FT.INFO", _) => {
                 return Err(wrong_arity(&quoted(&name)));
             }
             _ => return Err(unsupported(quoted(&name))),
@@ -99,6 +106,7 @@ impl IndexRequest {
     pub fn timeout_ms(&self) -> Option<u64> {
         match &self.0 {
             RequestKind::Search(request) => request.timeout_ms,
+            RequestKind::Aggregate(request) => request.timeout_ms,
             RequestKind::TagValues(_) | RequestKind::Info(_) => None,
         }
     }
@@ -114,6 +122,7 @@ impl IndexRequest {
     ) -> Result<PartialResult, SearchError> {
         Ok(PartialResult(match &self.0 {
             RequestKind::Search(request) => PartKind::Search(request.run(index, scope)?),
+            RequestKind::Aggregate(request) => PartKind::Aggregate(request.run(index, scope)?),
             RequestKind::TagValues(request) => PartKind::TagValues(request.run(index, scope)?),
             RequestKind::Info(_) => PartKind::Info(IndexStatistics::of(index, scope)?),
         }))
@@ -131,6 +140,9 @@ impl IndexRequest {
     ) -> Result<Option<AggregateCursor>, SearchError> {
         match &self.0 {
             RequestKind::Search(request) => request.reply(&parts_of!(Search, parts)?, out),
+            RequestKind::Aggregate(request) => {
+                return request.reply(parts_of!(Aggregate, parts)?, context, out);
+            }
             RequestKind::TagValues(_) => write_tag_values(parts_of!(TagValues, parts)?, out),
             RequestKind::Info(definition) => {
                 write_info(definition, &parts_of!(Info, parts)?, context, out);
@@ -157,6 +169,10 @@ impl PartialResult {
                 out.put_u8(3);
                 part.encode(&mut out);
             }
+            PartKind::Aggregate(part) => {
+                out.put_u8(4);
+                part.encode(&mut out);
+            }
         }
         out
     }
@@ -171,6 +187,7 @@ impl PartialResult {
                 1 => PartKind::Search(SearchPart::decode(&mut input)?),
                 2 => PartKind::TagValues(TagValuesPart::decode(&mut input)?),
                 3 => PartKind::Info(IndexStatistics::decode(&mut input)?),
+                4 => PartKind::Aggregate(AggregatePart::decode(&mut input)?),
                 _ => return Err(WireError::Malformed("kind of result")),
             };
             input.end().map(|()| PartialResult(part))

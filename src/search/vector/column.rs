@@ -15,7 +15,7 @@ use crate::scope::QueryScope;
 
 /// The most bytes of components in a block.
 const BLOCK_BYTES: usize = 512 << 10;
-const MAX_BLOCK_ROWS: usize = 4096;
+const BLOCK_ROWS_MAX: usize = 4096;
 /// The bytes of an entry in `rows_by_id`, whose nodes are about half full.
 const ENTRY_BYTES: usize = 20;
 
@@ -49,7 +49,7 @@ pub(crate) struct VectorColumn {
 
 impl VectorColumn {
     pub(crate) fn new(spec: &VectorSpec) -> VectorColumn {
-        let block_rows = 1 << (BLOCK_BYTES / spec.blob_size()).min(MAX_BLOCK_ROWS).ilog2();
+        let block_rows = 1 << (BLOCK_BYTES / spec.blob_size()).min(BLOCK_ROWS_MAX).ilog2();
         VectorColumn { spec: *spec, block_rows, blocks: Vec::new(), rows_by_id: BTreeSet::new() }
     }
 

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use kvorum_base::cpu_features::with_wide_vectors;
+use kvorum_base::prefetch::prefetch;
 use roaring::RoaringBitmap;
 
 use super::column::{RowBlock, VectorColumn};
@@ -16,8 +17,10 @@ use crate::scope::QueryScope;
 
 /// With more rows than this for each wanted document, looking those up beats testing every row.
 const LOOKUP_RATIO: u64 = 16;
-/// The blocks that are worth starting a thread for.
-const BLOCKS_PER_THREAD: usize = 64;
+/// The blocks that are worth a thread: half a millisecond or more.
+const BLOCKS_PER_THREAD: usize = 32;
+/// How far ahead of the scan its codes are prefetched.
+const PREFETCH_BYTES: usize = 2048;
 
 /// Which documents a scan returns.
 #[derive(Clone, Copy)]
@@ -36,7 +39,8 @@ pub(super) fn search(
     among: &RoaringBitmap,
     scope: &dyn QueryScope,
 ) -> Result<Vec<(u32, f64)>, SearchError> {
-    let new_scan = || VectorScan::new(column.spec, query, goal);
+    let wants_most_rows = among.len() >= column.rows() as u64 / 8 * 7;
+    let new_scan = || VectorScan::new(column.spec, query, goal, wants_most_rows);
     let blocks = &column.blocks;
     let threads = scope.threads().min(blocks.len() / BLOCKS_PER_THREAD);
     let mut found = if among.len() * LOOKUP_RATIO < column.rows() as u64 {
@@ -72,6 +76,8 @@ pub(super) fn search(
 struct VectorScan {
     spec: VectorSpec,
     goal: Goal,
+    /// Then it is cheaper to test the filter only for the rows that pass the bound.
+    wants_most_rows: bool,
     query: Vec<f64>,
     query_square: f64,
     quantized: QuantizedQuery,
@@ -86,11 +92,12 @@ struct VectorScan {
 }
 
 impl VectorScan {
-    fn new(spec: VectorSpec, query: &Vector, goal: Goal) -> VectorScan {
+    fn new(spec: VectorSpec, query: &Vector, goal: Goal, wants_most_rows: bool) -> VectorScan {
         let query = spec.components(&query.blob);
         VectorScan {
             spec,
             goal,
+            wants_most_rows,
             query_square: dot(&query, &query),
             quantized: QuantizedQuery::new(&query),
             query,
@@ -138,13 +145,15 @@ impl VectorScan {
             || {
                 for row in rows {
                     let header = block.headers[row];
-                    if !among.contains(header.id) {
+                    let codes = &block.codes[row * dimensions..][..dimensions];
+                    if self.wants_most_rows {
+                        prefetch_ahead(codes);
+                    } else if !among.contains(header.id) {
                         continue;
                     }
-                    let codes = &block.codes[row * dimensions..][..dimensions];
                     let bound = self.quantized.lower_bound(metric, codes, header.quantization);
                     // Rounding is monotonic, so the rounded bound holds for the rounded distance.
-                    if float_type.round(bound) > self.limit {
+                    if float_type.round(bound) > self.limit || !among.contains(header.id) {
                         continue;
                     }
                     let blob = &block.blobs[row * blob_size..][..blob_size];
@@ -178,6 +187,12 @@ impl VectorScan {
         self.found.retain(|&(_, distance)| compare_distances(distance, self.limit).is_le());
         self.found
     }
+}
+
+/// The processor's own prefetcher stops at the end of each page.
+#[inline(always)]
+fn prefetch_ahead(codes: &[i8]) {
+    codes.chunks(64).for_each(|line| prefetch(line.as_ptr().wrapping_add(PREFETCH_BYTES)));
 }
 
 /// Maps the bits of a float to an integer in the order of [`f64::total_cmp`], and back.

@@ -7,7 +7,7 @@ use super::distance::Metric;
 use super::quantize::{Quantization, quantize};
 use crate::error::SearchError;
 
-const MAX_DIMENSIONS: usize = 32_768;
+const DIMENSIONS_MAX: usize = 32_768;
 
 /// The type of a vector's components. All are little-endian.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -164,8 +164,8 @@ impl VectorSpec {
             metric: metric.ok_or_else(|| missing("DISTANCE_METRIC"))?,
             graph,
         };
-        if spec.dimensions > MAX_DIMENSIONS {
-            return Err(SearchError(format!("A vector has at most {MAX_DIMENSIONS} dimensions")));
+        if spec.dimensions > DIMENSIONS_MAX {
+            return Err(SearchError(format!("A vector has at most {DIMENSIONS_MAX} dimensions")));
         }
         Ok((spec, 2 + count))
     }
