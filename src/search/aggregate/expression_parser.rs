@@ -1,14 +1,17 @@
 //! The parser of expressions, by precedence climbing.
 //!
-//! The precedence is Redis's. From loose to tight, and each level from left to right:
+//! The precedence is that of Redis 8. From loose to tight:
 //!
 //! ```text
-//! && ||
+//! ||
+//! &&
 //! !
 //! == != < <= > >=      (no chains)
 //! + -
-//! * / % ^
+//! * / %
 //! a sign
+//! ^                    (from right to left)
+//! the sign of a number
 //! ```
 
 use super::expression::{Expression, Operator};
@@ -18,18 +21,20 @@ use crate::arguments::quoted;
 use crate::error::SearchError;
 
 const DEPTH_MAX: usize = 128;
-const LEN_MAX: usize = 256 << 10;
 
-const LOGIC: u8 = 0;
-const COMPARISON: u8 = 1;
-const SUM: u8 = 2;
-const PRODUCT: u8 = 3;
-const OPERAND: u8 = 4;
+// The levels of precedence.
+const OR: u8 = 0;
+const AND: u8 = 1;
+const COMPARISON: u8 = 2;
+const SUM: u8 = 3;
+const PRODUCT: u8 = 4;
+const POWER: u8 = 5;
+const OPERAND: u8 = 6;
 
 /// Each comes before any that is a prefix of it.
 const OPERATORS: [(&str, Operator, u8); 14] = [
-    ("&&", Operator::And, LOGIC),
-    ("||", Operator::Or, LOGIC),
+    ("&&", Operator::And, AND),
+    ("||", Operator::Or, OR),
     ("==", Operator::Equal, COMPARISON),
     ("!=", Operator::NotEqual, COMPARISON),
     ("<=", Operator::LessOrEqual, COMPARISON),
@@ -41,7 +46,7 @@ const OPERATORS: [(&str, Operator, u8); 14] = [
     ("*", Operator::Multiply, PRODUCT),
     ("/", Operator::Divide, PRODUCT),
     ("%", Operator::Remainder, PRODUCT),
-    ("^", Operator::Power, PRODUCT),
+    ("^", Operator::Power, POWER),
 ];
 
 /// Gives the slot of a property, by its name.
@@ -51,11 +56,8 @@ pub(super) fn parse_expression(
     text: &[u8],
     slot_of: SlotFinder<'_>,
 ) -> Result<Expression, SearchError> {
-    if text.len() > LEN_MAX {
-        return Err(SearchError(format!("An expression has at most {LEN_MAX} bytes")));
-    }
     let mut parser = ExpressionParser { text, at: 0, depth: 0, slot_of };
-    let expression = parser.chain(LOGIC)?;
+    let expression = parser.chain(OR)?;
     if parser.peek().is_some() { Err(parser.syntax_error()) } else { Ok(expression) }
 }
 
@@ -84,7 +86,7 @@ impl<'a> ExpressionParser<'a, '_> {
                 return Err(self.syntax_error());
             }
             self.at += spelling.len();
-            rest.push((operator, self.chain(its_level + 1)?));
+            rest.push((operator, self.chain(POWER.min(its_level + 1))?));
             previous_level = its_level;
         }
         self.depth -= 1;
@@ -92,18 +94,14 @@ impl<'a> ExpressionParser<'a, '_> {
     }
 
     fn operand(&mut self) -> Result<Expression, SearchError> {
-        let signed = |sign, operand| {
-            let sign = Expression::Literal(Value::Number(sign));
-            Expression::Chain(Box::new(sign), vec![(Operator::Multiply, operand)])
-        };
         if self.take(b'!') {
             Ok(Expression::Not(Box::new(self.chain(COMPARISON)?)))
         } else if self.take(b'-') {
-            Ok(signed(-1.0, self.chain(OPERAND)?))
+            self.signed(-1.0)
         } else if self.take(b'+') {
-            Ok(signed(1.0, self.chain(OPERAND)?))
+            self.signed(1.0)
         } else if self.take(b'(') {
-            let inner = self.chain(LOGIC)?;
+            let inner = self.chain(OR)?;
             self.expect(b')')?;
             Ok(inner)
         } else if self.take(b'@') {
@@ -125,6 +123,13 @@ impl<'a> ExpressionParser<'a, '_> {
                 _ => Err(self.syntax_error()),
             }
         }
+    }
+
+    fn signed(&mut self, sign: f64) -> Result<Expression, SearchError> {
+        let is_number = matches!(self.rest(), [b'0'..=b'9' | b'.', ..] | [b'i', b'n', b'f', ..]);
+        let operand = self.chain(if is_number { OPERAND } else { POWER })?;
+        let sign = Expression::Literal(Value::Number(sign));
+        Ok(Expression::Chain(Box::new(sign), vec![(Operator::Multiply, operand)]))
     }
 
     fn number(&mut self) -> Result<Expression, SearchError> {
@@ -156,7 +161,7 @@ impl<'a> ExpressionParser<'a, '_> {
             if !args.is_empty() {
                 self.expect(b',')?;
             }
-            args.push(self.chain(LOGIC)?);
+            args.push(self.chain(OR)?);
         }
         match &args[..] {
             [Expression::Property { slot, .. }] if name.eq_ignore_ascii_case(b"exists") => {

@@ -190,12 +190,13 @@ fn count_occurrences(call: &mut FunctionCall<'_, '_>) -> Result<Value, SearchErr
     Ok(Value::Number(count))
 }
 
-/// A negative offset counts from the end. A length of -1 reaches the end, -2 the byte before it.
+/// A negative offset counts from the end. A negative length leaves out so many bytes at the end.
 fn substring(call: &mut FunctionCall<'_, '_>) -> Result<Value, SearchError> {
     let (text, offset, count) = (call.text(0)?, call.integer(1)?, call.integer(2)?);
     let len = text.len() as i64;
-    let start = if offset < 0 { len + offset } else { offset }.clamp(0, len);
-    let end = if count < 0 { len + 1 + count } else { start.saturating_add(count) };
+    let start = if offset < 0 { len + offset } else { offset };
+    let start = if (0..len).contains(&start) { start } else { len };
+    let end = if count < 0 { len + count } else { start.saturating_add(count) };
     Ok(Value::Text(text[start as usize..end.clamp(start, len) as usize].to_vec()))
 }
 

@@ -16,7 +16,6 @@ use crate::definition::{Field, KeyType};
 use crate::error::SearchError;
 use crate::query::Query;
 
-/// This also bounds how deeply lists nest.
 const STEPS_MAX: usize = 256;
 /// Slots of a row, and keys of SORTBY.
 const PROPERTIES_MAX: usize = 4_096;
@@ -94,7 +93,20 @@ impl AggregatePlan {
                 return Err(SearchError(format!("An aggregation is limited to {STEPS_MAX} steps")));
             }
         }
+        builder.plan.hoist_limits();
         Ok(builder.plan)
+    }
+
+    /// Moves each LIMIT without SORTBY before the APPLYs that precede it. As in Redis, those then
+    /// never see the rows that it drops, and cannot fail on them.
+    fn hoist_limits(&mut self) {
+        for at in (1..self.steps.len()).rev() {
+            if let [Step::Apply { .. }, Step::Arrange(Arrangement { sort_keys: None, .. })] =
+                self.steps[at - 1..=at]
+            {
+                self.steps.swap(at - 1, at);
+            }
+        }
     }
 }
 

@@ -96,31 +96,36 @@ impl Reducer {
         rows: &[&Row],
         budget: &mut AggregateBudget<'_>,
     ) -> Result<Value, SearchError> {
+        budget.work(rows.len() * CELL_SIZE)?;
+        let present = |slot: usize| rows.iter().filter_map(move |row| row.cells[slot].as_ref());
         Ok(match self {
             Reducer::Count => Value::Number(rows.len() as f64),
             Reducer::CountDistinct(slot) => {
-                Value::Number(distinct(rows, slot, budget)?.len() as f64)
+                Value::Number(distinct(present(slot), budget)?.len() as f64)
             }
-            Reducer::ToList(slot) => {
-                Value::List(distinct(rows, slot, budget)?.into_iter().cloned().collect())
-            }
+            Reducer::ToList(slot) => Value::List(
+                distinct(present(slot).flat_map(Value::items), budget)?
+                    .into_iter()
+                    .cloned()
+                    .collect(),
+            ),
             Reducer::FirstValue { slot, by, is_descending } => {
                 let mut first = rows[0];
                 if let Some(by) = by {
                     for row in rows {
-                        let (key, best) = (value_or_null(row, by), value_or_null(first, by));
+                        let (key, best) = (row.value_or_null(by), first.value_or_null(by));
                         budget.work(key.size())?;
                         if if is_descending { key > best } else { key < best } {
                             first = row;
                         }
                     }
                 }
-                value_or_null(first, slot).clone()
+                first.value_or_null(slot).clone()
             }
             Reducer::Statistic(slot, statistic) => {
                 let mut numbers = Vec::with_capacity(rows.len());
                 for row in rows {
-                    let value = value_or_null(row, slot);
+                    let value = row.value_or_null(slot);
                     budget.work(value.size())?;
                     match (value, statistic) {
                         (
@@ -162,24 +167,17 @@ impl Statistic {
     }
 }
 
-pub(super) fn value_or_null(row: &Row, slot: usize) -> &Value {
-    row.cells[slot].as_ref().unwrap_or(&Value::Null)
-}
-
-/// The different values of a slot, in the order of their first appearance.
+/// The different values, in the order of their first appearance.
 fn distinct<'a>(
-    rows: &[&'a Row],
-    slot: usize,
+    values: impl Iterator<Item = &'a Value>,
     budget: &mut AggregateBudget<'_>,
 ) -> Result<Vec<&'a Value>, SearchError> {
-    let mut seen = BTreeSet::new();
-    let mut values = Vec::new();
-    budget.work(rows.len() * CELL_SIZE)?;
-    for value in rows.iter().filter_map(|row| row.cells[slot].as_ref()) {
+    let (mut seen, mut ordered) = (BTreeSet::new(), Vec::new());
+    for value in values {
         budget.search(value.size(), seen.len())?;
         if seen.insert(value) {
-            values.push(value);
+            ordered.push(value);
         }
     }
-    Ok(values)
+    Ok(ordered)
 }

@@ -2,11 +2,10 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::slice;
 
 use super::budget::AggregateBudget;
 use super::expression::Expression;
-use super::reducer::{Reducer, value_or_null};
+use super::reducer::Reducer;
 use super::value::{CELL_SIZE, Row, Value};
 use crate::error::SearchError;
 
@@ -99,7 +98,7 @@ impl Arrangement {
         let end = self.end().min(rows.len());
         let Some(keys) = &self.sort_keys else { return Ok((0..end).collect()) };
         for row in rows {
-            let bytes = keys.iter().map(|&(slot, _)| value_or_null(row, slot).size()).sum();
+            let bytes = keys.iter().map(|&(slot, _)| row.value_or_null(slot).size()).sum();
             budget.search(bytes, end)?;
         }
         let are_ties_reversed = keys.last().is_some_and(|&(_, is_descending)| is_descending);
@@ -167,10 +166,9 @@ impl Grouping {
         row: &'a Row,
         mut visit: impl FnMut(&[&'a Value]) -> Result<(), SearchError>,
     ) -> Result<(), SearchError> {
-        let items_of = |&slot| match value_or_null(row, slot) {
+        let items_of = |&slot| match row.value_or_null(slot) {
             Value::List(items) if items.is_empty() => &[Value::Null],
-            Value::List(items) => &items[..],
-            value => slice::from_ref(value),
+            value => value.items(),
         };
         let choices: Vec<&[Value]> = self.keys.iter().map(items_of).collect();
         let combinations =

@@ -15,6 +15,7 @@ pub(super) enum Value {
     Null,
     Number(f64),
     Text(Vec<u8>),
+    /// Its items are not lists.
     List(Vec<Value>),
 }
 
@@ -28,6 +29,10 @@ pub(super) struct Row {
 }
 
 impl Row {
+    pub(super) fn value_or_null(&self, slot: usize) -> &Value {
+        self.cells[slot].as_ref().unwrap_or(&Value::Null)
+    }
+
     /// The bytes that it takes.
     pub(super) fn size(&self) -> usize {
         let cells = self.cells.iter().map(|cell| cell.as_ref().map_or(CELL_SIZE, Value::size));
@@ -53,6 +58,14 @@ impl Value {
             }
     }
 
+    /// The items of a list, or else the value itself.
+    pub(super) fn items(&self) -> &[Value] {
+        match self {
+            Value::List(items) => items,
+            value => std::slice::from_ref(value),
+        }
+    }
+
     pub(super) fn is_true(&self) -> bool {
         match self {
             Value::Null => false,
@@ -62,11 +75,10 @@ impl Value {
         }
     }
 
-    /// A number, or a text that spells one. The empty text is 0.
+    /// A number, or a text that spells one.
     pub(super) fn to_number(&self) -> Option<f64> {
         match self {
             Value::Number(number) => Some(*number),
-            Value::Text(text) if text.is_empty() => Some(0.0),
             Value::Text(text) => str::from_utf8(text.trim_ascii_start()).ok()?.parse().ok(),
             Value::Null | Value::List(_) => None,
         }
