@@ -7,7 +7,7 @@ use kvorum_json::path::JsonPath;
 
 use crate::arguments::{Arguments, quoted, require_english, unsupported, wrong_arity};
 use crate::error::SearchError;
-use crate::text::{DEFAULT_STOP_WORDS, fold_case};
+use crate::text::{fold_case, is_default_stop_word};
 use crate::vector::spec::VectorSpec;
 
 const FIELDS_MAX: usize = 1_024;
@@ -145,7 +145,7 @@ impl IndexDefinition {
     pub(crate) fn is_stop_word(&self, word: &[u8]) -> bool {
         match &self.stop_words {
             Some(words) => words.contains(word),
-            None => DEFAULT_STOP_WORDS.iter().any(|stop_word| stop_word.as_bytes() == word),
+            None => is_default_stop_word(word),
         }
     }
 

@@ -5,7 +5,7 @@
 //! one document has no statistics.
 
 use kvorum_json::limits::WorkBudget;
-use roaring::RoaringBitmap;
+use roaring::{MultiOps, RoaringBitmap};
 
 use crate::content::{ContentReader, FieldValue};
 use crate::definition::{Field, FieldKind};
@@ -18,7 +18,6 @@ use crate::order::{Rank, SortValue, TopSelection};
 use crate::query::Query;
 use crate::query::evaluate::{ClauseMatches, Evaluator};
 use crate::query::score::DocumentScorer;
-use crate::scope::QueryScope;
 use crate::work_meter::WorkMeter;
 
 /// The steps that loading a document takes, without those for its bytes.
@@ -69,23 +68,6 @@ pub(crate) struct Matches<'a> {
 
 /// A document's id, and its distance if KNN has found it.
 type Candidate = (u32, Option<f64>);
-
-/// Visits all hits of a query on one source, in no order, each with its document.
-///
-/// After KNN these are the source's nearest, and perhaps a few more. The caller merges those of all
-/// sources, by the last distance, the time of the last write and the key.
-pub(crate) fn for_each_hit(
-    query: &Query,
-    index: &SearchIndex,
-    scope: &dyn QueryScope,
-    score_use: ScoreUse,
-    visit: HitVisitor<'_>,
-) -> Result<(), SearchError> {
-    let meter = WorkMeter::new(scope);
-    let count = query.knn.as_ref().map_or(usize::MAX, |knn| knn.count);
-    let matches = Matches::find(query, index, &meter, score_use)?;
-    matches.load_first(count, SortKey::Score, false, visit).map(drop)
-}
 
 impl<'a> Matches<'a> {
     pub(crate) fn find(
@@ -305,24 +287,27 @@ pub(crate) fn stored_sort_value(field: &Field, content: &Content) -> FieldValue 
 }
 
 /// Leaves out the documents of the vnodes that another source answers for.
-pub(crate) fn within_scope(
+fn within_scope(
     documents: RoaringBitmap,
     index: &SearchIndex,
     meter: &WorkMeter<'_>,
 ) -> Result<RoaringBitmap, SearchError> {
     let vnodes = meter.scope.vnodes();
     // Comparing the two lists of vnodes pays only for many documents.
-    if documents.len() > index.by_vnode.len() as u64 {
+    if documents.len() as usize > index.by_vnode.len() / 4 {
         let mut in_scope = vnodes.iter().peekable();
-        let covers_all = index.by_vnode.keys().all(|vnode| {
+        let others = index.by_vnode.iter().filter(|&(vnode, _)| {
             while in_scope.next_if(|it| *it < vnode).is_some() {}
-            in_scope.peek() == Some(&vnode)
+            in_scope.peek() != Some(&vnode)
         });
-        if covers_all {
-            return Ok(documents);
+        let others: Vec<_> = others.map(|(_, ids)| ids).collect();
+        let count = others.iter().map(|ids| ids.len()).sum::<u64>();
+        if count / 16 < documents.len() {
+            meter.spend(count as usize / 4)?;
+            return Ok(documents - others.union());
         }
     }
     filter(&documents, |id| {
-        meter.spend(1).map(|()| vnodes.binary_search(&index.entry(id).stamp.vnode).is_ok())
+        meter.spend(2).map(|()| vnodes.binary_search(&index.entry(id).stamp.vnode).is_ok())
     })
 }

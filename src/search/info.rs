@@ -20,6 +20,18 @@ const DEFINITION_OPTIONS: [(&str, &str); 7] = [
     ("payload_field", "PAYLOAD_FIELD"),
 ];
 
+const GC_FIGURES: [&str; 7] = [
+    "bytes_collected",
+    "total_ms_run",
+    "total_cycles",
+    "average_cycle_time_ms",
+    "last_run_time_ms",
+    "gc_numeric_trees_missed",
+    "gc_blocks_denied",
+];
+
+/// Some clients read the entries by position, so all of Redis's are there, in its order. Those that
+/// describe its internals are 0.
 pub(crate) fn write_info(
     definition: &IndexDefinition,
     parts: &[IndexStatistics],
@@ -29,37 +41,32 @@ pub(crate) fn write_info(
     let statistics = IndexStatistics::sum(parts, definition.fields.len());
     let mut failures = FieldFailures::default();
     statistics.failures.iter().for_each(|field| failures.add(field));
-    out.map(19 + usize::from(definition.stop_words.is_some()));
+    out.map(35 + usize::from(definition.stop_words.is_some()));
     write_definition(definition, out);
-    // Redis has no such entry.
-    out.simple("vector_search");
-    out.simple("exact scan, also for HNSW");
-    write_count("num_docs", statistics.documents, out);
-    write_count("max_doc_id", statistics.documents, out);
-    write_count("num_terms", statistics.terms, out);
-    write_count("num_records", statistics.records, out);
-    let other_memory = statistics.memory.saturating_sub(statistics.vector_memory);
-    for (name, size) in [
-        ("inverted_sz_mb", other_memory),
-        ("vector_index_sz_mb", statistics.vector_memory),
-        ("total_index_memory_sz_mb", statistics.memory),
-    ] {
-        out.simple(name);
-        out.double(size as f64 / f64::from(1 << 20));
-    }
+    write_sizes(&statistics, out);
     write_count("hash_indexing_failures", failures.count, out);
+    write_figure("total_indexing_time", 0.0, out);
     write_count("indexing", (context.indexed_share < 1.0).into(), out);
-    out.simple("percent_indexed");
-    out.double(context.indexed_share);
+    write_figure("percent_indexed", context.indexed_share, out);
+    write_count("number_of_uses", 0, out);
     write_count("cleaning", 0, out);
+    out.simple("gc_stats");
+    out.map(GC_FIGURES.len());
+    GC_FIGURES.iter().for_each(|name| write_figure(name, 0.0, out));
     out.simple("cursor_stats");
-    out.map(1);
+    out.map(4);
+    for name in ["global_idle", "global_total", "index_capacity"] {
+        write_count(name, 0, out);
+    }
     write_count("index_total", context.open_cursors as u64, out);
     if let Some(words) = &definition.stop_words {
         out.simple("stopwords_list");
         out.array(words.len());
         words.iter().for_each(|word| out.bulk(word));
     }
+    out.simple("dialect_stats");
+    out.map(4);
+    (1..=4).for_each(|dialect| write_count(&format!("dialect_{dialect}"), 0, out));
     write_failures(&failures, out);
     out.simple("field statistics");
     out.array(definition.fields.len());
@@ -68,6 +75,44 @@ pub(crate) fn write_info(
         write_names(field, out);
         write_failures(failures, out);
     }
+    // Redis has no such entry.
+    out.simple("vector_search");
+    out.simple("exact scan, also for HNSW");
+}
+
+/// Writes 19 pairs.
+fn write_sizes(statistics: &IndexStatistics, out: &mut Reply) {
+    let &IndexStatistics { documents, terms, records, memory, vector_memory, .. } = statistics;
+    let megabytes = |size: u64| size as f64 / f64::from(1 << 20);
+    let inverted_size = memory.saturating_sub(vector_memory);
+    write_count("num_docs", documents, out);
+    write_count("max_doc_id", documents, out);
+    write_count("num_terms", terms, out);
+    write_count("num_records", records, out);
+    write_figure("inverted_sz_mb", megabytes(inverted_size), out);
+    write_figure("vector_index_sz_mb", megabytes(vector_memory), out);
+    write_count("total_inverted_index_blocks", 0, out);
+    for (name, figure) in [
+        ("offset_vectors_sz_mb", 0.0),
+        ("doc_table_size_mb", 0.0),
+        ("sortable_values_size_mb", 0.0),
+        ("key_table_size_mb", 0.0),
+        ("tag_overhead_sz_mb", 0.0),
+        ("text_overhead_sz_mb", 0.0),
+        ("total_index_memory_sz_mb", megabytes(memory)),
+        ("geoshapes_sz_mb", 0.0),
+        ("records_per_doc_avg", records as f64 / documents.max(1) as f64),
+        ("bytes_per_record_avg", inverted_size as f64 / records.max(1) as f64),
+        ("offsets_per_term_avg", 0.0),
+        ("offset_bits_per_record_avg", 0.0),
+    ] {
+        write_figure(name, figure, out);
+    }
+}
+
+fn write_figure(name: &str, figure: f64, out: &mut Reply) {
+    out.simple(name);
+    out.double(figure);
 }
 
 fn write_count(name: &str, count: u64, out: &mut Reply) {

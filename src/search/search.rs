@@ -1,5 +1,6 @@
 //! FT.SEARCH: each source returns its first hits, and the client's node merges them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
@@ -25,7 +26,7 @@ const RETURNED_FIELDS_MAX: usize = 4_096;
 /// Bytes of the hits of one source.
 const PART_SIZE_MAX: usize = 512 << 20;
 
-const UNSUPPORTED_OPTIONS: [&str; 16] = [
+const UNSUPPORTED_OPTIONS: [&str; 15] = [
     "FILTER",
     "GEOFILTER",
     "INKEYS",
@@ -33,7 +34,6 @@ const UNSUPPORTED_OPTIONS: [&str; 16] = [
     "NOSTOPWORDS",
     "WITHPAYLOADS",
     "WITHSORTKEYS",
-    "WITHCOUNT",
     "WITHOUTCOUNT",
     "WITHCURSOR",
     "SUMMARIZE",
@@ -108,7 +108,10 @@ impl SearchRequest {
         let (mut returned, mut sort_name, mut limit) = (None::<Vec<_>>, None, (0, 10));
         while let Some(option) = rest.rest().first() {
             if rest.accept("RETURN") {
-                read_returned(rest.list("RETURN")?, returned.get_or_insert_default())?;
+                match rest.list("RETURN")? {
+                    [] => returned = Some(Vec::new()),
+                    list => read_returned(list, returned.get_or_insert_default())?,
+                }
             } else if rest.accept("SORTBY") {
                 if sort_name.replace(rest.value("SORTBY")?).is_some() {
                     return Err(SearchError::new("Multiple SORTBY steps are not allowed"));
@@ -120,6 +123,8 @@ impl SearchRequest {
                 has_content = false;
             } else if rest.accept("WITHSCORES") {
                 has_scores = true;
+            } else if rest.accept("WITHCOUNT") {
+                // The count is always exact.
             } else if let Some(option) = rest.accept_any(&UNSUPPORTED_OPTIONS) {
                 return Err(unsupported(option));
             } else if !options.read(&mut rest)? {
@@ -323,9 +328,9 @@ impl Projection {
         let leading = || query.distance_names.iter().map(Vec::as_slice).chain(sort_name);
         let mut returned = returned.unwrap_or_else(|| leading().map(|it| (it, it)).collect());
         returned.sort_by_key(|it| leading().position(|name| name == it.1).unwrap_or(usize::MAX));
-        let mut fields = Vec::<(Vec<u8>, ValueSource)>::new();
+        let (mut fields, mut names) = (Vec::new(), BTreeSet::new());
         for (path, name) in returned {
-            if fields.iter().all(|field| field.0 != name) {
+            if names.insert(name) {
                 let source = match query.distance_position(path) {
                     Some(position) => ValueSource::Distance(position),
                     None if path == b"__key" => ValueSource::Key,
@@ -359,7 +364,9 @@ impl Projection {
         }
         if self.has_document {
             let leading = fields.len();
-            for (name, text) in content.into_fields() {
+            let stored = content.into_fields();
+            fields.reserve(stored.len());
+            for (name, text) in stored {
                 match fields[..leading].iter_mut().find(|field| field.0 == name) {
                     Some(field) => field.1 = FieldValue::Text(text),
                     None => fields.push((name, FieldValue::Text(text))),

@@ -2,19 +2,24 @@
 
 use rust_stemmers::{Algorithm, Stemmer};
 
-/// Redis's default list, in ascending order.
-pub(crate) const DEFAULT_STOP_WORDS: [&str; 33] = [
-    "a", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "is", "it",
-    "no", "not", "of", "on", "or", "such", "that", "the", "their", "then", "there", "these",
-    "they", "this", "to", "was", "will", "with",
-];
-
-/// The sizes of the words that have a stem. The upper bound limits the stemmer's work.
-const STEMMED_SIZES: std::ops::RangeInclusive<usize> = 4..=256;
+/// A longer word has no stem, which limits the stemmer's work.
+const STEMMED_SIZE_MAX: usize = 256;
 
 /// Whether a byte is part of a word without an escape.
 pub(crate) fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
+}
+
+/// Redis's default list.
+#[rustfmt::skip]
+pub(crate) fn is_default_stop_word(word: &[u8]) -> bool {
+    matches!(
+        word,
+        b"a" | b"an" | b"and" | b"are" | b"as" | b"at" | b"be" | b"but" | b"by" | b"for"
+            | b"if" | b"in" | b"into" | b"is" | b"it" | b"no" | b"not" | b"of" | b"on" | b"or"
+            | b"such" | b"that" | b"the" | b"their" | b"then" | b"there" | b"these"
+            | b"they" | b"this" | b"to" | b"was" | b"will" | b"with"
+    )
 }
 
 /// Converts to lower case. Of bytes that are not UTF-8, only ASCII letters change.
@@ -53,7 +58,7 @@ pub(crate) fn for_each_word(text: &[u8], mut visit: impl FnMut(&[u8])) {
 
 /// The English stem of a word, if that differs from the word.
 pub(crate) fn stem(word: &[u8]) -> Option<Vec<u8>> {
-    let word = str::from_utf8(word).ok().filter(|word| STEMMED_SIZES.contains(&word.len()))?;
+    let word = str::from_utf8(word).ok().filter(|word| word.len() <= STEMMED_SIZE_MAX)?;
     let stem = Stemmer::create(Algorithm::English).stem(word);
     (stem != word).then(|| stem.into_owned().into_bytes())
 }

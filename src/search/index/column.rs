@@ -27,6 +27,7 @@ impl<T> Default for Column<T> {
 }
 
 impl<T> Column<T> {
+    #[inline]
     pub(super) fn get(&self, id: u32) -> Option<&T> {
         let (page, slot) = locate(id);
         self.pages.get(page)?.as_ref()?.slots[slot].as_ref()
@@ -74,34 +75,9 @@ impl<T> Column<T> {
 impl<T> std::ops::Index<u32> for Column<T> {
     type Output = T;
 
+    #[inline]
     fn index(&self, id: u32) -> &T {
         self.get(id).expect("the id is in use")
-    }
-}
-
-/// Hands out the lowest unused id, which keeps columns and bitmaps dense.
-#[derive(Debug, Default)]
-pub(super) struct IdAllocator {
-    /// No id from this one on is in use.
-    end: u32,
-    free: roaring::RoaringBitmap,
-}
-
-impl IdAllocator {
-    pub(super) fn allocate(&mut self) -> u32 {
-        if let Some(id) = self.free.min() {
-            self.free.remove(id);
-            return id;
-        }
-        self.end += 1;
-        self.end - 1
-    }
-
-    pub(super) fn release(&mut self, id: u32) {
-        self.free.insert(id);
-        while self.end > 0 && self.free.remove(self.end - 1) {
-            self.end -= 1;
-        }
     }
 }
 

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use kvorum_base::hash::HashSeed;
 use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
-use super::column::{Column, IdAllocator, allocated};
+use super::column::{Column, allocated};
+use super::id_table::IdTable;
 
 /// A longer list becomes a bitmap, which takes 150 bytes at least.
 const LIST_LEN_MAX: usize = 64;
@@ -30,11 +32,11 @@ struct Term {
 }
 
 /// A term has an id for as long as its postings are not empty.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Dictionary {
-    ids: BTreeMap<Arc<[u8]>, u32>,
+    ids: IdTable,
+    ordered: BTreeMap<Arc<[u8]>, u32>,
     terms: Column<Term>,
-    allocator: IdAllocator,
     text_size: usize,
     postings: usize,
 }
@@ -84,8 +86,13 @@ impl Postings {
 }
 
 impl Dictionary {
+    pub(super) fn new(seed: HashSeed) -> Dictionary {
+        let (ordered, terms) = Default::default();
+        Dictionary { ids: IdTable::new(seed), ordered, terms, text_size: 0, postings: 0 }
+    }
+
     pub(crate) fn id(&self, text: &[u8]) -> Option<u32> {
-        self.ids.get(text).copied()
+        self.ids.find(text, |id| &self.terms[id].text)
     }
 
     pub(crate) fn text(&self, term: u32) -> &[u8] {
@@ -98,7 +105,8 @@ impl Dictionary {
 
     /// The terms that start with `prefix`, in ascending order, and their ids.
     pub(crate) fn with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&[u8], u32)> {
-        let from_prefix = self.ids.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        let from_prefix =
+            self.ordered.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
         from_prefix.map(|(text, &id)| (&text[..], id)).take_while(|it| it.0.starts_with(prefix))
     }
 
@@ -118,10 +126,11 @@ impl Dictionary {
             self.postings += usize::from(term.postings.insert(member));
             return (id, false);
         }
-        let (id, text) = (self.allocator.allocate(), Arc::<[u8]>::from(text));
+        let id = self.ids.allocate(text, |id| &self.terms[id].text);
+        let text = Arc::<[u8]>::from(text);
         self.text_size += allocated(text.len());
         self.postings += 1;
-        self.ids.insert(text.clone(), id);
+        self.ordered.insert(text.clone(), id);
         let postings = Postings::List([member].into_iter().collect());
         self.terms.insert(id, Term { text, postings });
         (id, true)
@@ -133,17 +142,17 @@ impl Dictionary {
         let Some(term) = self.terms.get_mut(id) else { return false };
         self.postings -= usize::from(term.postings.remove(member));
         let is_unused = matches!(&term.postings, Postings::List(ids) if ids.is_empty());
-        if is_unused {
-            self.text_size -= allocated(term.text.len());
-            self.ids.remove(&term.text);
-            self.terms.remove(id);
-            self.allocator.release(id);
+        if is_unused && let Some(Term { text, .. }) = self.terms.remove(id) {
+            self.text_size -= allocated(text.len());
+            self.ordered.remove(&text);
+            self.ids.release(id, &text, |id| &self.terms[id].text);
         }
         is_unused
     }
 
     /// Heap bytes, by estimate. A posting takes between a bit and eight bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.terms.memory() + self.ids.len() * TERM_OVERHEAD + self.text_size + self.postings * 3
+        let terms = self.terms.memory() + self.ids.len() * TERM_OVERHEAD + self.text_size;
+        self.ids.memory() + terms + self.postings * 4
     }
 }

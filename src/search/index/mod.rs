@@ -9,6 +9,7 @@
 mod column;
 pub(crate) mod dictionary;
 pub(crate) mod field_values;
+mod id_table;
 pub(crate) mod ordered_index;
 pub(crate) mod tag_index;
 pub(crate) mod text_index;
@@ -17,15 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use hashbrown::HashTable;
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_json::limits::WorkBudget;
 use roaring::RoaringBitmap;
 
-use self::column::{Column, IdAllocator, allocated};
+use self::column::{Column, allocated};
 use self::field_values::{IndexedValues, ParsedField};
+use self::id_table::IdTable;
 use self::ordered_index::OrderedIndex;
 use self::tag_index::TagIndex;
 use self::text_index::TextIndex;
@@ -83,10 +84,7 @@ pub(crate) enum ValueIndex {
 /// The documents of one definition, by their fields.
 pub struct SearchIndex {
     pub(crate) definition: Arc<IndexDefinition>,
-    seed: HashSeed,
-    /// Ids, by the hash of their key.
-    ids: HashTable<u32>,
-    allocator: IdAllocator,
+    ids: IdTable,
     entries: Column<DocumentEntry>,
     keys_size: usize,
     /// The documents that did not fail.
@@ -124,35 +122,36 @@ impl ParsedDocument {
 }
 
 impl SearchIndex {
-    /// An empty index. Clients must not be able to guess `seed`, with which keys are hashed.
+    /// An empty index. Clients must not be able to guess `seed`, with which keys and terms are hashed.
     pub fn new(definition: Arc<IndexDefinition>, seed: u64) -> SearchIndex {
+        let seed = HashSeed(seed);
         SearchIndex {
-            seed: HashSeed(seed),
-            ids: HashTable::new(),
-            allocator: IdAllocator::default(),
+            ids: IdTable::new(seed),
             entries: Column::default(),
             keys_size: 0,
             all: RoaringBitmap::new(),
             by_vnode: BTreeMap::new(),
             failures: BTreeMap::new(),
             expiries: BTreeSet::new(),
-            fields: definition.fields.iter().map(|field| FieldIndex::new(&field.kind)).collect(),
-            text: TextIndex::default(),
+            fields: definition
+                .fields
+                .iter()
+                .map(|field| FieldIndex::new(&field.kind, seed))
+                .collect(),
+            text: TextIndex::new(seed),
             definition,
         }
     }
 
     /// Replaces what the index holds for `key`. The document was parsed with the same definition.
     pub fn set(&mut self, key: &[u8], document: Option<ParsedDocument>) {
-        let hash = self.seed.hash_key(key);
-        if let Some(&id) = self.ids.find(hash, |&id| *self.entries[id].key == *key) {
+        if let Some(id) = self.ids.find(key, |id| &self.entries[id].key) {
             self.remove(id);
         }
         let Some(ParsedDocument { stamp, fields }) = document else { return };
-        let id = self.allocator.allocate();
+        let id = self.ids.allocate(key, |id| &self.entries[id].key);
         self.entries.insert(id, DocumentEntry { key: key.into(), stamp });
         self.keys_size += allocated(key.len());
-        self.ids.insert_unique(hash, id, |&id| self.seed.hash_key(&self.entries[id].key));
         self.expiries.extend(stamp.valid_until.map(|time| (time, id)));
         match fields {
             Ok(fields) => self.insert_fields(id, stamp.vnode, fields),
@@ -187,12 +186,11 @@ impl SearchIndex {
 
     /// Its heap bytes, by estimate.
     pub fn memory(&self) -> usize {
-        let table = self.ids.capacity() * 8 / 7 * (size_of::<u32>() + 1);
         let bitmaps = self.ids.len() * 4;
         let trees = self.expiries.len() * EXPIRY_SIZE + self.failures.len() * FAILURE_SIZE;
         let fields = self.fields.iter().map(FieldIndex::memory).sum::<usize>();
         let entries = self.entries.memory() + self.keys_size;
-        table + bitmaps + trees + entries + fields + self.text.memory()
+        self.ids.memory() + bitmaps + trees + entries + fields + self.text.memory()
     }
 
     pub(crate) fn entry(&self, id: u32) -> &DocumentEntry {
@@ -230,14 +228,8 @@ impl SearchIndex {
 
     fn remove(&mut self, id: u32) {
         let DocumentEntry { key, stamp } = self.entries.remove(id).expect("the id is in use");
-        if let Ok(entry) = self.ids.find_entry(self.seed.hash_key(&key), |&other| other == id) {
-            entry.remove();
-        }
-        if self.ids.len() < self.ids.capacity() / 8 {
-            self.ids.shrink_to_fit(|&id| self.seed.hash_key(&self.entries[id].key));
-        }
+        self.ids.release(id, &key, |id| &self.entries[id].key);
         self.keys_size -= allocated(key.len());
-        self.allocator.release(id);
         if let Some(time) = stamp.valid_until {
             self.expiries.remove(&(time, id));
         }
@@ -263,9 +255,9 @@ impl fmt::Debug for SearchIndex {
 }
 
 impl FieldIndex {
-    fn new(kind: &FieldKind) -> FieldIndex {
+    fn new(kind: &FieldKind, seed: HashSeed) -> FieldIndex {
         let values = match kind {
-            FieldKind::Tag { .. } => ValueIndex::Tags(TagIndex::default()),
+            FieldKind::Tag { .. } => ValueIndex::Tags(TagIndex::new(seed)),
             FieldKind::Text { .. } => ValueIndex::Words,
             FieldKind::Numeric | FieldKind::Geo => ValueIndex::Ordered(OrderedIndex::default()),
             FieldKind::Vector(spec) => {

@@ -1,5 +1,6 @@
 //! The index of a TAG field.
 
+use kvorum_base::hash::HashSeed;
 use smallvec::SmallVec;
 
 use super::column::Column;
@@ -10,7 +11,7 @@ use super::field_values::TermList;
 type TagIds = SmallVec<u32, 2>;
 
 /// Documents by tag, and tags by document.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct TagIndex {
     pub(crate) dictionary: Dictionary,
     tags: Column<TagIds>,
@@ -22,6 +23,10 @@ fn spilled_size(tags: &TagIds) -> usize {
 }
 
 impl TagIndex {
+    pub(super) fn new(seed: HashSeed) -> TagIndex {
+        TagIndex { dictionary: Dictionary::new(seed), tags: Column::default(), spilled_size: 0 }
+    }
+
     pub(super) fn insert(&mut self, id: u32, tags: &TermList) {
         let tags = tags.iter().flatten().map(|tag| self.dictionary.insert(tag, id).0).collect();
         self.spilled_size += spilled_size(&tags);

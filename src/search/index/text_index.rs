@@ -3,6 +3,8 @@
 //! Postings say only that a document has a word. Its fields, frequency and positions come from the
 //! document's sequence of word ids, which removal needs anyway.
 
+use kvorum_base::hash::HashSeed;
+
 use super::column::{Column, allocated};
 use super::dictionary::Dictionary;
 use super::field_values::TermList;
@@ -11,6 +13,9 @@ use crate::text::stem;
 
 /// In a sequence, this ends a string of a JSON array. No word has this id.
 pub(crate) const VALUE_END: u32 = u32::MAX;
+
+/// As in Redis, a shorter word of a document is not found by its stem.
+const STEMMED_SIZE_MIN: usize = 4;
 
 /// The words of one field of a document, without its stop words.
 #[derive(Debug)]
@@ -34,7 +39,7 @@ pub(crate) struct DocumentText {
 }
 
 /// Documents by word, words by stem, and sequences of words by document.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct TextIndex {
     pub(crate) words: Dictionary,
     /// Its postings are the ids of words, other than the stem itself.
@@ -46,6 +51,13 @@ pub(crate) struct TextIndex {
     sequences_size: usize,
 }
 
+impl WordSequence {
+    /// What each occurrence adds to the frequency of a stem: as in Redis, a fifth, but at least 1.
+    pub(crate) fn stem_weight(&self) -> u32 {
+        (self.weight / 5).max(1)
+    }
+}
+
 impl DocumentText {
     fn memory(&self) -> usize {
         let words = self.sequences.iter().map(|it| allocated(size_of_val(&*it.words)));
@@ -54,6 +66,17 @@ impl DocumentText {
 }
 
 impl TextIndex {
+    pub(super) fn new(seed: HashSeed) -> TextIndex {
+        TextIndex {
+            words: Dictionary::new(seed),
+            stems: Dictionary::new(seed),
+            stem_of_word: Column::default(),
+            documents: Column::default(),
+            total_length: 0,
+            sequences_size: 0,
+        }
+    }
+
     pub(crate) fn document(&self, id: u32) -> Option<&DocumentText> {
         self.documents.get(id)
     }
@@ -86,7 +109,10 @@ impl TextIndex {
 
     fn add(&mut self, word: &[u8], document: u32) -> u32 {
         let (id, is_new) = self.words.insert(word, document);
-        if is_new && let Some(stem) = stem(word) {
+        if is_new
+            && word.len() >= STEMMED_SIZE_MIN
+            && let Some(stem) = stem(word)
+        {
             self.stem_of_word.insert(id, self.stems.insert(&stem, id).0);
         }
         id
@@ -99,7 +125,7 @@ impl TextIndex {
             for &word in sequence.words.iter().filter(|&&word| word != VALUE_END) {
                 words.push((word, sequence.weight));
                 let stem = self.stem_of_word.get(word).filter(|_| sequence.is_stemmed);
-                stems.extend(stem.map(|&stem| (stem, sequence.weight)));
+                stems.extend(stem.map(|&stem| (stem, sequence.stem_weight())));
             }
         }
         let sum = |terms: &[(u32, u32)]| terms.iter().map(|it| it.1).fold(0, u32::saturating_add);

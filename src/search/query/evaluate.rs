@@ -51,8 +51,11 @@ pub(super) struct WordMatches<'a> {
     pub(super) forms: Vec<u32>,
     /// How many documents of the index have one of `forms`.
     pub(super) form_documents: usize,
-    pub(super) is_pattern: bool,
+    /// The query's own word, unless that is a pattern.
+    pub(super) written: Option<&'a [u8]>,
     fields: &'a FieldSet,
+    /// Has bit `id % 64` of each word and form, which rules most other words out quickly.
+    id_bits: u64,
 }
 
 /// Evaluates the clauses of one query in one index.
@@ -172,7 +175,7 @@ impl<'a> Evaluator<'a> {
 
     fn words(
         &self,
-        pattern: &TermPattern,
+        pattern: &'a TermPattern,
         stem: Option<&[u8]>,
         fields: &'a FieldSet,
         among: &RoaringBitmap,
@@ -188,10 +191,11 @@ impl<'a> Evaluator<'a> {
         words.dedup();
         let with_forms = self.union(&text.words, &forms, &self.index.all)?;
         let matches = WordMatches {
+            id_bits: words.iter().chain(&forms).fold(0, |bits, id| bits | 1 << (id % 64)),
             words,
             forms,
             form_documents: with_forms.len() as usize,
-            is_pattern: !matches!(pattern, TermPattern::Exact(_)),
+            written: if let TermPattern::Exact(word) = pattern { Some(word) } else { None },
             fields,
         };
         let with_words = self.union(&text.words, &matches.words, among)?;
@@ -219,7 +223,7 @@ impl<'a> Evaluator<'a> {
         among: &RoaringBitmap,
     ) -> Result<(RoaringBitmap, Evidence<'a>), SearchError> {
         let mut order: Vec<usize> = (0..parts.len()).collect();
-        order.sort_by_key(|&position| cost_class(&parts[position]));
+        order.sort_by_cached_key(|&position| cost_class(&parts[position]));
         let mut results = Vec::<(usize, ClauseMatches<'a>)>::with_capacity(parts.len());
         for position in order {
             let among = results.last().map_or(among, |it| &it.1.documents);
@@ -261,9 +265,11 @@ impl WordMatches<'_> {
         self.fields.as_ref().is_none_or(|fields| fields.binary_search(&sequence.field).is_ok())
     }
 
-    fn contains(&self, word: u32, sequence: &WordSequence) -> bool {
-        self.words.binary_search(&word).is_ok()
-            || sequence.is_stemmed && self.forms.binary_search(&word).is_ok()
+    #[inline]
+    pub(super) fn contains(&self, word: u32, sequence: &WordSequence) -> bool {
+        self.id_bits >> (word % 64) & 1 == 1
+            && (self.words.binary_search(&word).is_ok()
+                || sequence.is_stemmed && self.forms.binary_search(&word).is_ok())
     }
 }
 

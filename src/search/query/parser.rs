@@ -5,7 +5,7 @@
 //! expression  sequence ( "|" sequence )…    union…
 //! sequence    operand…
 //! union                                     operand ( "|" operand )…
-//! operand     ( "-" │ "~" ) operand         ( "-" │ "~" ) expression
+//! operand     ( "-" │ "~" ) operand         ( "-" │ "~" ) union…
 //!             fields ":" operand            fields ":" union
 //!             word                          word…
 //!
@@ -59,6 +59,8 @@ pub(super) struct Parser<'a> {
     words: usize,
     /// The fields in which words are searched at this position.
     fields: FieldSet,
+    /// Whether words are not stemmed at this position.
+    is_verbatim: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -78,6 +80,7 @@ impl<'a> Parser<'a> {
             size: Cell::new(0),
             words: 0,
             fields: None,
+            is_verbatim: options.is_verbatim,
         };
         parser.count_size(text.len())?;
         parser.tokens = tokenize(text, options.dialect)?;
@@ -196,8 +199,8 @@ impl<'a> Parser<'a> {
 
     fn expression(&mut self) -> Parsed {
         match self.options.dialect {
-            Dialect::One => self.sequence(|parser| parser.union(Parser::operand)),
-            Dialect::Two => self.union(|parser| parser.sequence(Parser::operand)),
+            Dialect::One => self.sequence(|parser| parser.union(Parser::operand), |_| false),
+            Dialect::Two => self.union(|parser| parser.sequence(Parser::operand, |_| false)),
         }
     }
 
@@ -209,10 +212,15 @@ impl<'a> Parser<'a> {
         Ok(join(parts, ClauseKind::Or))
     }
 
-    fn sequence(&mut self, part: fn(&mut Self) -> Parsed) -> Parsed {
-        let mut parts = Vec::from_iter(part(self)?);
-        while !matches!(self.peek(), Token::End | Token::Symbol(")" | "|" | "=>")) {
+    fn sequence(&mut self, part: fn(&mut Self) -> Parsed, is_end: fn(Token<'_>) -> bool) -> Parsed {
+        let mut parts = Vec::new();
+        loop {
             parts.extend(part(self)?);
+            match self.peek() {
+                Token::End | Token::Symbol(")" | "|" | "=>") => break,
+                token if is_end(token) => break,
+                _ => {}
+            }
         }
         Ok(join(parts, intersection))
     }
@@ -236,12 +244,12 @@ impl<'a> Parser<'a> {
 
     fn bare_operand(&mut self) -> Parsed {
         match self.peek() {
-            Token::Symbol(operator @ ("-" | "~")) => {
-                self.advance();
-                let part = if self.is_dialect_2() { self.operand() } else { self.expression() }?;
-                let kind = if operator == "-" { ClauseKind::Not } else { ClauseKind::Optional };
-                Ok(part.map(|part| kind(Box::new(part)).into()))
-            }
+            Token::Symbol("-") => self.unary(ClauseKind::Not, |it| {
+                matches!(it, Token::Symbol("-" | "~") | Token::Quoted(_))
+            }),
+            Token::Symbol("~") => self.unary(ClauseKind::Optional, |it| {
+                matches!(it, Token::Symbol("~") | Token::Quoted(_))
+            }),
             Token::Symbol("(") => {
                 self.advance();
                 let clause = self.expression()?;
@@ -261,6 +269,23 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// As in Redis, the words after `-` and `~` are not stemmed. In dialect 1, the operator
+    /// reaches up to a token for which `is_end` holds.
+    fn unary(
+        &mut self,
+        kind: fn(Box<Clause>) -> ClauseKind,
+        is_end: fn(Token<'_>) -> bool,
+    ) -> Parsed {
+        self.advance();
+        let was_verbatim = std::mem::replace(&mut self.is_verbatim, true);
+        let part = match self.options.dialect {
+            Dialect::One => self.sequence(|parser| parser.union(Parser::operand), is_end),
+            Dialect::Two => self.operand(),
+        };
+        self.is_verbatim = was_verbatim;
+        Ok(part?.map(|part| kind(Box::new(part)).into()))
+    }
+
     fn field_clause(&mut self, name: &[u8]) -> Parsed {
         if self.fields.is_some() && self.is_dialect_2() {
             return Err(self.unexpected());
@@ -276,7 +301,9 @@ impl<'a> Parser<'a> {
             self.advance();
         }
         self.expect(":")?;
-        fields.retain(|field| self.fields.as_ref().is_none_or(|outer| outer.contains(field)));
+        fields.retain(|field| {
+            self.fields.as_ref().is_none_or(|outer| outer.binary_search(field).is_ok())
+        });
         fields.sort_unstable();
         fields.dedup();
         let outer = self.fields.replace(fields.into());
@@ -322,7 +349,7 @@ impl<'a> Parser<'a> {
         let stem = match &pattern {
             TermPattern::Exact(word) if self.definition.is_stop_word(word) => return Ok(None),
             TermPattern::Exact(word) if word.is_empty() => return self.empty_text(),
-            TermPattern::Exact(word) if !self.options.is_verbatim => {
+            TermPattern::Exact(word) if !self.is_verbatim => {
                 Some(stem(word).unwrap_or_else(|| word.clone()))
             }
             _ => None,

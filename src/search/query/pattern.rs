@@ -64,7 +64,9 @@ impl TermPattern {
             TermPattern::Exact(text) => term == text,
             TermPattern::Prefix(text) => term.starts_with(text),
             TermPattern::Suffix(text) => term.ends_with(text),
-            TermPattern::Infix(text) => memmem::find(term, text).is_some(),
+            TermPattern::Infix(text) => {
+                text.len() <= term.len() && memmem::find(term, text).is_some()
+            }
             TermPattern::Wildcard(text) => matches_wildcard(text, term, meter)?,
             TermPattern::Fuzzy(text, edits) => is_within_edits(text, term, *edits, meter)?,
         })

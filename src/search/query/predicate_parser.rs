@@ -98,7 +98,12 @@ impl<'a> Parser<'a> {
             self.advance();
             return Ok(TermPattern::Exact(unescape(text)));
         }
+        let is_parameter = matches!(self.peek(), Token::Term(term) if term.text.starts_with(b"$"));
         let mut pattern = self.pattern()?;
+        // Redis reads escapes in a tag even if it comes from a parameter.
+        if is_parameter {
+            *pattern.text_mut() = unescape(pattern.text_mut());
+        }
         while let (TermPattern::Exact(tag), Token::Term(word)) = (&mut pattern, self.peek())
             && !word.has_star_before
             && !word.has_star_after
@@ -279,7 +284,8 @@ impl<'a> Parser<'a> {
         if !is_keyword(keyword, "KNN") || count < 0.0 || count.fract() != 0.0 {
             return Err(self.unexpected());
         }
-        let vector = self.vector(self.searchable_field(&name), blob)?;
+        let field = self.searchable_field(&name);
+        let vector = self.vector(field, blob)?;
         let mut attributes = Vec::new();
         for [option, value] in options {
             attributes.push((option.to_ascii_lowercase(), self.resolve(value)?));
@@ -291,7 +297,7 @@ impl<'a> Parser<'a> {
         let mut distance_name = None;
         for attribute in attributes {
             if !matches!(&attribute.0[..], b"as" | b"yield_distance_as") {
-                check_search_hint(&attribute)?;
+                check_search_hint(&attribute, field.map(|it| it.1))?;
             } else if distance_name.replace(attribute.1).is_some() {
                 return Err(SearchError::new(
                     "Distance field was specified twice for vector query",
@@ -314,9 +320,10 @@ impl<'a> Parser<'a> {
                 self.add_distance_name(attribute.1)
             }
             (b"yield_distance_as", ClauseKind::Nothing) => self.add_distance_name(attribute.1),
-            (b"epsilon", ClauseKind::VectorRange { .. } | ClauseKind::Nothing) => {
-                check_search_hint(&attribute)
+            (b"epsilon", ClauseKind::VectorRange { field, .. }) => {
+                check_search_hint(&attribute, Some(&self.definition.fields[*field]))
             }
+            (b"epsilon", ClauseKind::Nothing) => Ok(()),
             (name, _) => Err(SearchError(format!("Invalid attribute {}", quoted(name)))),
         }
     }
@@ -346,20 +353,21 @@ fn range(field: Option<(usize, &Field)>, low: RangeEnd, high: RangeEnd) -> Claus
 }
 
 /// These options trade recall for speed. An exact search needs none of them.
-fn check_search_hint(attribute @ (name, value): &Attribute) -> Result<(), SearchError> {
+fn check_search_hint(hint: &Attribute, field: Option<&Field>) -> Result<(), SearchError> {
+    let (name, value) = hint;
+    let is_flat = matches!(field, Some(Field { kind: FieldKind::Vector(it), .. }) if !it.is_hnsw());
+    let is_positive = parse_number(value).is_some_and(|it| it > 0.0);
     let is_valid = match &name[..] {
-        b"ef_runtime" | b"batch_size" | b"epsilon" => {
-            parse_number(value).is_some_and(|it| it > 0.0)
-        }
+        b"ef_runtime" | b"epsilon" if !is_flat => is_positive,
+        b"batch_size" => is_positive,
         b"hybrid_policy" => is_keyword(value, "BATCHES") || is_keyword(value, "ADHOC_BF"),
         _ => {
-            return Err(SearchError(format!(
-                "Error parsing vector similarity parameters: Invalid option {}",
-                quoted(name)
-            )));
+            return Err(SearchError::new(
+                "Error parsing vector similarity parameters: Invalid option",
+            ));
         }
     };
-    if is_valid { Ok(()) } else { Err(invalid_value(attribute)) }
+    if is_valid { Ok(()) } else { Err(invalid_value(hint)) }
 }
 
 fn vector_error(problem: &str) -> SearchError {

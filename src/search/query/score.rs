@@ -68,7 +68,9 @@ impl DocumentScorer<'_> {
             Evidence::None => 0.0,
             Evidence::Value if self.scorer == Scorer::Bm25Std => 0.0,
             Evidence::Value | Evidence::Wildcard => self.saturate(1.0, text),
-            Evidence::Words(words) => text.map_or(Ok(0.0), |text| self.sum_words(words, text))?,
+            Evidence::Words(words) => {
+                return text.map_or(Ok(0.0), |text| self.sum_words(words, matches.weight, text));
+            }
             Evidence::Tags { field, tags } => self.sum_tags(*field, tags, id, text)?,
             Evidence::And(parts) => {
                 parts.iter().map(|part| self.sum(part, id, text)).sum::<Result<f64, _>>()?
@@ -99,10 +101,12 @@ impl DocumentScorer<'_> {
         Ok(tags.iter().map(score).sum())
     }
 
-    /// A word counts in all fields, even if the query names some.
+    /// As in Redis, a word counts in all fields, even if the query names some, and `weight` does not
+    /// apply to its other forms.
     fn sum_words(
         &self,
         matches: &WordMatches<'_>,
+        weight: f64,
         text: &DocumentText,
     ) -> Result<f64, SearchError> {
         let dictionary = &self.index.text.words;
@@ -110,27 +114,27 @@ impl DocumentScorer<'_> {
         let mut form_frequency = 0.0;
         for sequence in &text.sequences {
             self.meter.spend(1 + sequence.words.len() / 4)?;
-            for word in &sequence.words {
+            for word in sequence.words.iter().filter(|&&word| matches.contains(word, sequence)) {
                 if matches.words.binary_search(word).is_ok() {
                     occurrences.push((*word, sequence.weight.into()));
                 }
                 if sequence.is_stemmed && matches.forms.binary_search(word).is_ok() {
-                    form_frequency += f64::from(sequence.weight);
+                    form_frequency += f64::from(sequence.stem_weight());
                 }
             }
         }
         occurrences.sort_unstable_by_key(|it| it.0);
         let by_word = occurrences.chunk_by(|a, b| a.0 == b.0);
+        let word_of = |same: &[(u32, f64)]| dictionary.text(same[0].0);
         let score = |same: &[(u32, f64)]| {
-            self.term(
-                same.iter().map(|it| it.1).sum(),
-                dictionary.postings(same[0].0).len(),
-                text.into(),
-            )
+            let frequency = same.iter().map(|it| it.1).sum();
+            let weight =
+                if matches.written.is_none_or(|it| it == word_of(same)) { weight } else { 1.0 };
+            weight * self.term(frequency, dictionary.postings(same[0].0).len(), Some(text))
         };
         // Of the words that match a pattern, only the first in alphabetical order counts.
-        if matches.is_pattern {
-            return Ok(by_word.min_by_key(|same| dictionary.text(same[0].0)).map_or(0.0, score));
+        if matches.written.is_none() {
+            return Ok(by_word.min_by_key(|same| word_of(same)).map_or(0.0, score));
         }
         let forms = self.term(form_frequency, matches.form_documents, Some(text));
         Ok(by_word.map(score).sum::<f64>() + forms)
