@@ -4,7 +4,7 @@ use crate::error::SearchError;
 
 /// For the rows of each source, and for all that the pipeline holds.
 const MEMORY_MAX: usize = 512 << 20;
-/// Work is counted in bytes of values handled. This is some seconds, even with `TIMEOUT 0`.
+/// Work is counted in bytes of values handled. This ends an aggregation that has no timeout.
 const WORK_MAX: u64 = 16 << 30;
 const WORK_PER_DEADLINE_CHECK: u64 = 1 << 20;
 
@@ -46,7 +46,7 @@ impl<'a> AggregateBudget<'a> {
         if self.memory > MEMORY_MAX {
             let limit = MEMORY_MAX >> 20;
             return Err(SearchError(format!(
-                "The aggregation needs more than {limit} MiB of memory"
+                "The aggregation needs more than {limit} MB of memory"
             )));
         }
         self.work(bytes)

@@ -154,7 +154,7 @@ impl AggregateRequest {
         let path_budget = WorkBudget::default();
         let mut reader = ContentReader::new(&content, &path_budget);
         let mut cells = Vec::with_capacity(self.plan.sources.len());
-        budget.work(self.plan.sources.len() * (content.size() / 8))?;
+        budget.work(self.plan.sources.len() * (content.size() / 64))?;
         for source in &self.plan.sources {
             let mut cell = match source {
                 SlotSource::Computed => None,

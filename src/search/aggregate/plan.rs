@@ -171,7 +171,10 @@ impl PlanBuilder<'_> {
         let keys: Vec<_> = keys.collect::<Result<_, SearchError>>()?;
         // As in Redis, this sorts before any step that follows an earlier LIMIT.
         let later_steps = self.arrangement.map_or(&[][..], |at| &self.plan.steps[at..]);
-        let computes_key = |step: &Step| matches!(step, Step::Apply { slot, .. } if keys.iter().any(|key| key.0 == *slot));
+        let computes_key = |step: &Step| match step {
+            Step::Apply { slot, .. } => keys.iter().any(|key| key.0 == *slot),
+            _ => false,
+        };
         let is_too_early = later_steps.iter().any(computes_key);
         let arrangement = self.arrangement();
         if arrangement.sort_keys.replace(keys).is_some() {

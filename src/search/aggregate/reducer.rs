@@ -7,6 +7,7 @@ use super::clause::without_at_sign;
 use super::value::{CELL_SIZE, Row, Value};
 use crate::arguments::{quoted, unsupported};
 use crate::error::SearchError;
+use crate::vector::distance::compare_distances;
 
 /// A reducer and the slots that it reads.
 #[derive(Clone, Copy, Debug)]
@@ -103,19 +104,18 @@ impl Reducer {
             Reducer::CountDistinct(slot) => {
                 Value::Number(distinct(present(slot), budget)?.len() as f64)
             }
-            Reducer::ToList(slot) => Value::List(
-                distinct(present(slot).flat_map(Value::items), budget)?
-                    .into_iter()
-                    .cloned()
-                    .collect(),
-            ),
+            Reducer::ToList(slot) => {
+                let items = distinct(present(slot).flat_map(Value::items), budget)?;
+                Value::List(items.into_iter().cloned().collect())
+            }
             Reducer::FirstValue { slot, by, is_descending } => {
                 let mut first = rows[0];
                 if let Some(by) = by {
                     for row in rows {
                         let (key, best) = (row.value_or_null(by), first.value_or_null(by));
                         budget.work(key.size())?;
-                        if if is_descending { key > best } else { key < best } {
+                        let is_earlier = if is_descending { key > best } else { key < best };
+                        if is_earlier {
                             first = row;
                         }
                     }
@@ -127,14 +127,10 @@ impl Reducer {
                 for row in rows {
                     let value = row.value_or_null(slot);
                     budget.work(value.size())?;
-                    match (value, statistic) {
-                        (
-                            Value::List(items),
-                            Statistic::StandardDeviation | Statistic::Quantile(_),
-                        ) => {
-                            numbers.extend(items.iter().filter_map(Value::to_number));
-                        }
-                        _ => numbers.extend(value.to_number()),
+                    if statistic.reads_lists() {
+                        numbers.extend(value.items().iter().filter_map(Value::to_number));
+                    } else {
+                        numbers.extend(value.to_number());
                     }
                 }
                 Value::Number(statistic.of(&mut numbers))
@@ -144,6 +140,11 @@ impl Reducer {
 }
 
 impl Statistic {
+    /// Whether the items of a list count, as they do in Redis.
+    fn reads_lists(self) -> bool {
+        matches!(self, Statistic::StandardDeviation | Statistic::Quantile(_))
+    }
+
     fn of(self, numbers: &mut [f64]) -> f64 {
         let count = numbers.len() as f64;
         let sum = || numbers.iter().sum::<f64>();
@@ -161,7 +162,7 @@ impl Statistic {
             }
             Statistic::Quantile(share) => {
                 let rank = ((share * count).ceil() as usize).clamp(1, numbers.len());
-                *numbers.select_nth_unstable_by(rank - 1, f64::total_cmp).1
+                *numbers.select_nth_unstable_by(rank - 1, |a, b| compare_distances(*a, *b)).1
             }
         }
     }

@@ -162,8 +162,9 @@ fn move_last<T: Copy>(source: &mut Vec<T>, target: Option<&mut Vec<T>>, at: usiz
     shrink(source);
 }
 
+/// Halves, so that a block that fills up again has the capacity of the others.
 fn shrink<T>(items: &mut Vec<T>) {
     if items.len() <= items.capacity() / 4 {
-        items.shrink_to(items.len() * 2);
+        items.shrink_to(items.capacity() / 2);
     }
 }

@@ -5,6 +5,7 @@ use kvorum_resp::reply::Reply;
 
 use super::distance::Metric;
 use super::quantize::{Quantization, quantize};
+use crate::arguments::{Arguments, quoted, unsupported};
 use crate::error::SearchError;
 
 const DIMENSIONS_MAX: usize = 32_768;
@@ -104,6 +105,7 @@ pub(crate) struct Vector {
 impl VectorSpec {
     /// Parses the arguments from FLAT or HNSW on. Also returns how many it used.
     pub(crate) fn parse(args: &[&[u8]]) -> Result<(VectorSpec, usize), SearchError> {
+        refuse(args.first().copied(), &["SVS-VAMANA"])?;
         let algorithm = choice(args.first().copied(), ["FLAT", "HNSW"], |name| name)
             .map_err(|why| bad_argument("algorithm", why))?;
         let count = at_least(args.get(1).copied(), 0_i64)
@@ -123,6 +125,7 @@ impl VectorSpec {
             let bad = |name| move |why| bad_argument(&format!("{algorithm} index {name}"), why);
             match (&option[0].to_ascii_uppercase()[..], &mut graph) {
                 (b"TYPE", _) => {
+                    refuse(value, &["INT8", "UINT8"])?;
                     let chosen = choice(value, FloatType::ALL, FloatType::name);
                     float_type = Some(chosen.map_err(bad("type"))?);
                 }
@@ -141,7 +144,7 @@ impl VectorSpec {
                 (b"EF_RUNTIME", Some(_)) => _ = at_least(value, 1_i64).map_err(bad("efRuntime"))?,
                 (b"EPSILON", Some(_)) => _ = at_least(value, 0.0).map_err(bad("epsilon"))?,
                 _ => {
-                    let name = String::from_utf8_lossy(option[0]);
+                    let name = quoted(option[0]);
                     return Err(SearchError(format!(
                         "Bad arguments for algorithm {algorithm}: {name}"
                     )));
@@ -232,6 +235,11 @@ const NO_ARGUMENT: &str = "Expected an argument, but none provided";
 
 fn bad_argument(what: &str, why: &str) -> SearchError {
     SearchError(format!("Bad arguments for vector similarity {what}: {why}"))
+}
+
+/// Names what only later versions of Redis have.
+fn refuse(arg: Option<&[u8]>, names: &[&str]) -> Result<(), SearchError> {
+    Arguments::new(arg.as_slice()).accept_any(names).map_or(Ok(()), |name| Err(unsupported(name)))
 }
 
 fn choice<T: Copy, const N: usize>(
