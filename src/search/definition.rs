@@ -175,7 +175,7 @@ impl IndexDefinition {
                 self.stop_words = Some(words.into_iter().collect());
             }
             b"LANGUAGE" => require_english(args)?,
-            // Every replica must hold the same documents, and TEXT fields have no limit of their own.
+            // All replicas must hold the same documents. TEXT fields have no limit of their own.
             b"SKIPINITIALSCAN" | b"MAXTEXTFIELDS" => {}
             _ => return Err(SearchError(format!("Unknown argument `{}`", quoted(option)))),
         }

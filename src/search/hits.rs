@@ -86,8 +86,9 @@ impl<'a> Matches<'a> {
         Ok(Matches { query, index, meter, score_use, root, range_distances: evaluator.distances })
     }
 
-    /// Visits, in no order, hits among which are the first `count`. After KNN, those are the nearest,
-    /// whatever `sort_key` is. Returns the number of matches, less those that have turned out stale.
+    /// Visits the first `count` hits in no order, and more if some have changed. After KNN, the
+    /// first are the nearest, whatever `sort_key` is. Returns the number of matches, less those
+    /// that no longer match.
     pub(crate) fn load_first(
         &self,
         count: usize,
@@ -163,7 +164,11 @@ impl<'a> Matches<'a> {
         });
         for id in among {
             let value = self.read(id)?.map(|it| stored_sort_value(field, &it.content));
-            top.offer((value.unwrap_or(FieldValue::Null), id));
+            let value = value.unwrap_or(FieldValue::Null);
+            let size = value.memory();
+            if top.offer((value, id)) {
+                self.meter.keep(size)?;
+            }
         }
         Ok(top.finish().into_iter().map(|(_, id)| (id, None)).collect())
     }

@@ -156,7 +156,7 @@ fn write_field(field: &Field, out: &mut Reply) {
     let flags = [
         ("CASESENSITIVE", matches!(field.kind, FieldKind::Tag { is_case_sensitive: true, .. })),
         ("SORTABLE", field.is_sortable),
-        ("UNF", field.is_sortable && !field.sorts_folded),
+        ("UNF", field.is_sortable && !field.sorts_folded && !matches!(field.kind, FieldKind::Geo)),
         ("NOSTEM", matches!(field.kind, FieldKind::Text { is_stemmed: false, .. })),
         ("NOINDEX", !field.is_searchable),
         ("WITHSUFFIXTRIE", field.has_suffix_trie),

@@ -67,15 +67,17 @@ impl<T, F: Fn(&T, &T) -> Ordering> TopSelection<T, F> {
         TopSelection { count, compare, items: Vec::new(), has_threshold: false }
     }
 
+    /// Returns whether it has kept the item, at least for now.
     #[inline]
-    pub(crate) fn offer(&mut self, item: T) {
+    pub(crate) fn offer(&mut self, item: T) -> bool {
         if self.has_threshold && (self.compare)(&item, &self.items[self.count - 1]).is_gt() {
-            return;
+            return false;
         }
         self.items.push(item);
         if self.items.len() / 4 > self.count {
             self.cut();
         }
+        true
     }
 
     fn cut(&mut self) {

@@ -105,13 +105,10 @@ impl SearchRequest {
     ) -> Result<SearchRequest, SearchError> {
         let (mut options, mut rest) = (QueryOptions::default(), Arguments::new(args));
         let (mut has_content, mut has_scores, mut is_descending) = (true, false, false);
-        let (mut returned, mut sort_name, mut limit) = (None::<Vec<_>>, None, (0, 10));
+        let (mut returned, mut sort_name, mut limit) = (None, None, (0, 10));
         while let Some(option) = rest.rest().first() {
             if rest.accept("RETURN") {
-                match rest.list("RETURN")? {
-                    [] => returned = Some(Vec::new()),
-                    list => read_returned(list, returned.get_or_insert_default())?,
-                }
+                returned = Some(read_returned(rest.list("RETURN")?)?);
             } else if rest.accept("SORTBY") {
                 if sort_name.replace(rest.value("SORTBY")?).is_some() {
                     return Err(SearchError::new("Multiple SORTBY steps are not allowed"));
@@ -280,11 +277,8 @@ fn too_large() -> SearchError {
     SearchError(format!("The results take more than {} MB", PART_SIZE_MAX >> 20))
 }
 
-fn read_returned<'a>(
-    list: &'a [&'a [u8]],
-    returned: &mut Vec<Returned<'a>>,
-) -> Result<(), SearchError> {
-    let mut list = Arguments::new(list);
+fn read_returned<'a>(list: &'a [&'a [u8]]) -> Result<Vec<Returned<'a>>, SearchError> {
+    let (mut list, mut returned) = (Arguments::new(list), Vec::new());
     while let Some(path) = list.next() {
         let name = if list.accept("AS") { list.next() } else { Some(path) };
         let name = name.ok_or_else(|| {
@@ -295,7 +289,7 @@ fn read_returned<'a>(
         }
         returned.push((path, name));
     }
-    Ok(())
+    Ok(returned)
 }
 
 /// The offset and the count.

@@ -11,7 +11,7 @@ const STEPS_PER_CHECK: usize = 100_000;
 /// About a minute. It ends a query that has no timeout.
 const STEPS_MAX: usize = 6_000_000_000;
 
-/// Bytes of the sets of documents and words that the clauses of a query keep.
+/// Bytes of what a query keeps besides its hits: sets of documents and terms, and sort values.
 const MEMORY_MAX: usize = 256 << 20;
 
 /// Counts a query's work and memory, and checks its deadline. A step takes about 10 ns.

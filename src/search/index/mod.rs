@@ -122,7 +122,7 @@ impl ParsedDocument {
 }
 
 impl SearchIndex {
-    /// An empty index. Clients must not be able to guess `seed`, with which keys and terms are hashed.
+    /// An empty index. Keys and terms are hashed with `seed`, which clients must not know.
     pub fn new(definition: Arc<IndexDefinition>, seed: u64) -> SearchIndex {
         let seed = HashSeed(seed);
         SearchIndex {
@@ -300,7 +300,7 @@ impl FieldIndex {
             ValueIndex::Vectors(column, _) => column.memory(),
             ValueIndex::Words => 0,
         };
-        values + self.sort_texts.memory() + self.sort_texts_size
+        size_of::<FieldIndex>() + values + self.sort_texts.memory() + self.sort_texts_size
     }
 }
 
@@ -315,5 +315,12 @@ pub(crate) fn filter(
             kept.push(id);
         }
     }
-    Ok(RoaringBitmap::from_sorted_iter(kept).expect("a bitmap's ids ascend"))
+    Ok(bitmap_of(kept))
+}
+
+/// Appending in order is several times faster than inserting.
+pub(crate) fn bitmap_of(mut ids: Vec<u32>) -> RoaringBitmap {
+    ids.sort_unstable();
+    ids.dedup();
+    RoaringBitmap::from_sorted_iter(ids).expect("the ids ascend")
 }

@@ -7,6 +7,7 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use super::column::Column;
+use super::{bitmap_of, filter};
 use crate::error::SearchError;
 use crate::work_meter::WorkMeter;
 
@@ -82,10 +83,9 @@ impl OrderedIndex {
             ids.extend(accepts(key).then_some(id));
         }
         if entries.next().is_none() {
-            ids.sort_unstable();
-            return Ok(ids.into_iter().collect::<RoaringBitmap>() & among);
+            return Ok(bitmap_of(ids) & among);
         }
-        super::filter(among, |id| {
+        filter(among, |id| {
             let keys = self.keys(id);
             meter.spend(1 + keys.len())?;
             Ok(keys.iter().any(|&key| accepts(key)))

@@ -13,7 +13,7 @@ use crate::error::SearchError;
 use crate::geo::GeoPoint;
 use crate::index::dictionary::{Dictionary, Postings};
 use crate::index::text_index::{DocumentText, VALUE_END, WordSequence};
-use crate::index::{SearchIndex, ValueIndex, filter};
+use crate::index::{SearchIndex, ValueIndex, bitmap_of, filter};
 use crate::work_meter::WorkMeter;
 
 /// The positions between two strings of a JSON array, as in Redis.
@@ -142,7 +142,7 @@ impl<'a> Evaluator<'a> {
                 meter.spend(among.len() as usize * 8)?;
                 let mut found = column.within(vector, *radius, among, meter.scope)?;
                 found.sort_unstable_by_key(|it| it.0);
-                let documents = found.iter().map(|it| it.0).collect();
+                let documents = bitmap_of(found.iter().map(|it| it.0).collect());
                 if let Some(position) = *yields {
                     meter.keep(size_of_val(&*found))?;
                     self.distances[position] = found;
@@ -169,8 +169,7 @@ impl<'a> Evaluator<'a> {
                 Postings::Bitmap(ids) => union |= ids & among,
             }
         }
-        listed.sort_unstable();
-        Ok(union | listed.into_iter().collect::<RoaringBitmap>())
+        Ok(union | bitmap_of(listed))
     }
 
     fn words(

@@ -10,7 +10,7 @@
 //!             word                          word…
 //!
 //! query       ( "*" │ expression ) [ "=>" "[KNN …]" [ attributes ] ]
-//! operand     ( "(" expression ")" │ phrase │ pattern │ predicate ) [ attributes ]
+//! operand     also ( "(" expression ")" │ phrase │ pattern │ predicate ) [ attributes ]
 //! attributes  "=>" "{" "$name" ":" value ";" … "}"
 //! ```
 //!

@@ -101,8 +101,8 @@ impl DocumentScorer<'_> {
         Ok(tags.iter().map(score).sum())
     }
 
-    /// As in Redis, a word counts in all fields, even if the query names some, and `weight` does not
-    /// apply to its other forms.
+    /// As in Redis, a word counts in all fields, even if the query names some, and `weight` does
+    /// not apply to its other forms.
     fn sum_words(
         &self,
         matches: &WordMatches<'_>,

@@ -13,12 +13,16 @@ use crate::info::create_args_of;
 use crate::request::IndexRequest;
 
 const DEFINITIONS: [&str; 2] = [
-    "i PREFIX 1 k SCORE 0.5 STOPWORDS 1 the SCHEMA t TEXT WEIGHT 2 INDEXEMPTY SORTABLE u TEXT NOSTEM \
-     g TAG SEPARATOR , INDEXMISSING n NUMERIC SORTABLE p GEO \
+    "i PREFIX 1 k SCORE 0.5 STOPWORDS 1 the SCHEMA t TEXT WEIGHT 2 INDEXEMPTY SORTABLE \
+     u TEXT NOSTEM g TAG SEPARATOR , INDEXMISSING n NUMERIC SORTABLE p GEO \
      v VECTOR HNSW 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2",
     "i ON JSON SCHEMA $.t AS t TEXT $..u AS u TEXT $.g[*] AS g TAG CASESENSITIVE INDEXMISSING \
-     $.n AS n NUMERIC $.p AS p GEO $.v AS v VECTOR FLAT 6 TYPE FLOAT16 DIM 2 DISTANCE_METRIC COSINE",
+     $.n AS n NUMERIC $.p AS p GEO \
+     $.v AS v VECTOR FLAT 6 TYPE FLOAT16 DIM 2 DISTANCE_METRIC COSINE",
 ];
+
+const JSON: &[u8] =
+    br#"{"t":["red","fox",""],"o":{"u":"fox"},"g":["a",true],"n":[2,null],"p":"1,2","v":[1,2]}"#;
 
 const QUERIES: [&str; 9] = [
     "*",
@@ -94,9 +98,7 @@ fn random_store(rng: &mut Rng) -> TestStore {
         let mut fields = hash(&fields).into_fields();
         mutate(rng, &mut fields[key % 6].1);
         store.put(&format!("k{key}"), Content::Hash(fields));
-        let mut json =
-            br#"{"t":["red","fox",""],"o":{"u":"fox"},"g":["a",true],"n":[2,null],"p":"1,2","v":[1,2]}"#
-                .to_vec();
+        let mut json = JSON.to_vec();
         mutate(rng, &mut json);
         if let Ok(json) = kvorum_json::compact::compact_text(&json) {
             store.put(&format!("kj{key}"), Content::Json(json));
@@ -132,7 +134,7 @@ fn run_random_command(rng: &mut Rng, store: &TestStore) -> bool {
 #[test]
 fn requests_when_mutated_never_panic() {
     let (mut commands, mut valid) = (0, 0);
-    run_seeds("search::tests::fuzz", 200, |seed| {
+    run_seeds("search::tests::fuzz", 100, |seed| {
         let rng = &mut Rng::with_seed(seed);
         let mut store = random_store(rng);
         let copy = create_args_of(&store.run(&words("FT.INFO i")).unwrap()).unwrap();

@@ -71,10 +71,10 @@ fn info_in_both_protocols_has_the_schema_as_redis_does() {
     let vector = "$.v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2";
     let mut store = TestStore::new(&format!("ON JSON SCHEMA $.t AS t TEXT SORTABLE {vector}"), 1);
     assert!(info(&store).starts_with(
-        "[index_name i index_options [] index_definition [key_type JSON prefixes [] default_score 1] \
-         attributes [[identifier $.t attribute t type TEXT WEIGHT 1 SORTABLE UNF] [identifier $.v \
-         attribute $.v type VECTOR algorithm HNSW data_type FLOAT32 dim 2 distance_metric L2 M 16 \
-         ef_construction 200]] num_docs 0 "
+        "[index_name i index_options [] index_definition [key_type JSON prefixes [] \
+         default_score 1] attributes [[identifier $.t attribute t type TEXT WEIGHT 1 SORTABLE UNF] \
+         [identifier $.v attribute $.v type VECTOR algorithm HNSW data_type FLOAT32 dim 2 \
+         distance_metric L2 M 16 ef_construction 200]] num_docs 0 "
     ));
     assert!(info(&store).ends_with("vector_search exact scan, also for HNSW]"));
     store.protocol = Protocol::Resp3;
