@@ -21,3 +21,6 @@ mod tag_values;
 mod text;
 mod vector;
 mod work_meter;
+
+#[cfg(test)]
+mod tests;
