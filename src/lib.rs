@@ -15,7 +15,7 @@
 //! | 6 | `peer`: the framed protocol and the links between nodes · `transfer`: import from Redis, and export |
 //! | 5 | [`command`]\*: Redis commands · `coordinator`\*: routing and quorums · `handoff`\*: hinted handoff · `linear`\*: strong consistency · [`storage`]: the write-ahead log and the store |
 //! | 4 | `value`\*: the CRDTs · `net`: sockets and TLS |
-//! | 3 | `anti_entropy`\*: Merkle repair · [`config`]: settings · `diagnosis`\*: the cluster's problems · `meta`\*: the metadata Raft group · [`script`]\*: Lua |
+//! | 3 | `anti_entropy`\*: Merkle repair · [`config`]: settings · `diagnosis`\*: the cluster's problems · `meta`\*: the metadata Raft group · [`script`]\*: Lua · `search`\*: indexes and queries |
 //! | 2 | `causality`\*: version vectors · [`membership`]\*: gossip · `raft`\* · `rdb`\*: Redis's serialization format · [`resp`]\* · [`ring`]\*: consistent hashing |
 //! | 1 | [`base`]\*: ids, time, limits and encoding · `json`\*: documents and their paths · `metrics`\*: counters · `runtime`: time, tasks, threads and locks |
 

@@ -23,7 +23,7 @@ pub mod json;
 pub mod key;
 pub mod kv;
 pub mod list;
-mod server_specs;
+pub mod server_specs;
 pub mod set;
 pub mod spec;
 pub mod stream;

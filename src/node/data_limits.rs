@@ -123,6 +123,8 @@ impl DataLimiter {
         let policies: Vec<_> = of_keyspaces.chain([policy]).collect();
         let evicts =
             can_evict && limits != DataLimits::default() && policies.iter().any(|one| one.evicts());
+        let is_cache = evicts && !limits.spills();
+        self.engine.limit_indexes(is_cache);
         if own.memory == 0 {
             stores.iter().for_each(|store| store.track_accesses_without_budget(evicts));
         }
@@ -143,6 +145,7 @@ impl DataLimiter {
         let sizes: Vec<StoreSize> = stores.iter().map(|store| store.measure(spills)).collect();
         let total = |part: fn(&StoreSize) -> usize| sizes.iter().map(part).sum::<usize>() as u64;
         let (memory, log) = (total(|size| size.memory), total(|size| size.log));
+        let memory = memory + if is_cache { self.engine.indexes.used() as u64 } else { 0 };
         let paged = stores.iter().map(|store| store.page_stats().0).sum();
         // Which keys stay in memory depends on the node's own limit. With another one than the
         // others, it cannot tell whether they have room.

@@ -23,6 +23,7 @@
 //!  regions      handover between regions, and the order of their messages
 //!  data_limits  `maxmemory` and `maxdisk`
 //!  topology     changes of members, keyspaces and users
+//!  search       the indexes and queries of `FT.*`
 //!  backup       all keys of the cluster, for `kvorum backup`
 //! ```
 //!
@@ -53,6 +54,7 @@ pub mod repair;
 pub mod replication;
 pub mod request;
 mod resume_history;
+pub mod search;
 pub mod snapshot;
 pub mod status;
 #[cfg(test)]
@@ -141,6 +143,8 @@ pub struct Node {
     pub topology: Arc<TopologyService>,
     /// Its parts of the running backups.
     pub backups: Arc<backup::Backups>,
+    /// Its search indexes.
+    pub search: Arc<search::SearchService>,
 }
 
 impl std::fmt::Debug for Node {
@@ -206,6 +210,7 @@ impl Node {
             limiter,
             topology: Arc::new(topology),
             backups: Arc::new(backup::Backups::new(&executor, &linear, &repair)),
+            search: Arc::new(search::SearchService::new(&executor)),
             busy: busy_detector::BusyDetector::new(),
             may_reject_clients: AtomicBool::new(true),
             access: executor.local.access.clone(),
@@ -236,6 +241,7 @@ impl Node {
             (Arc::<Resolver>::default(), peer_addresses(&self.cluster.topology()));
         peers.remove(&self.cluster.id());
         resolver.preload(peers.values().map(String::as_str).collect()).await;
+        self.search.on_start();
         self.repair.record_damage(losses);
         let declared_dead = self.engine.node_state.absent_peers().declared_dead;
         let past = StartupState {
@@ -390,6 +396,7 @@ impl Node {
                 self.limiter.poll_data_limits();
             }
             reads.poll(&self.executor);
+            self.search.poll(is_stats_tick);
             self.limiter.evict_for_full_peers(&mut batch).await;
             if is_stats_tick {
                 self.engine.update_maintenance_metrics();

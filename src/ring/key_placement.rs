@@ -4,6 +4,8 @@
 //! name](super::database) determines the vnode, so a record that arrives late or is replayed from
 //! the log finds its vnode whatever keyspaces exist by then.
 
+use std::collections::BTreeSet;
+
 use kvorum_base::branch_hint::cold_path;
 use kvorum_base::id::VnodeId;
 use kvorum_base::shared_sort::SharedSort;
@@ -116,6 +118,27 @@ impl KeyPlacement {
         let mut inner =
             self.prefixes.iter().filter(|placement| placement.prefix.starts_with(start));
         self.ring_of(start) == ring && inner.all(|placement| placement.ring == ring)
+    }
+
+    /// A mapping that gives the same rings and stored names to the keys with these prefixes, and
+    /// depends on no others.
+    pub fn restricted_to(&self, prefixes: &[Vec<u8>]) -> KeyPlacement {
+        let overlaps = |placement: &&PrefixPlacement| {
+            prefixes
+                .iter()
+                .any(|it| it.starts_with(&placement.prefix) || placement.prefix.starts_with(it))
+        };
+        KeyPlacement {
+            prefixes: self.prefixes.iter().filter(overlaps).cloned().collect(),
+            rings: Vec::new(),
+        }
+    }
+
+    /// The rings that may have keys with these prefixes, each once.
+    pub fn rings_within(&self, prefixes: &[Vec<u8>]) -> BTreeSet<Ring> {
+        let inner = self.prefixes.iter().map(|placement| &placement.prefix);
+        let inner = inner.filter(|inner| prefixes.iter().any(|prefix| inner.starts_with(prefix)));
+        prefixes.iter().chain(inner).map(|prefix| self.ring_of(prefix)).collect()
     }
 
     /// The stored name of a key.

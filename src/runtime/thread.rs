@@ -46,6 +46,19 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Thr
     std::thread::Builder::new().name(name.to_owned()).spawn(work).map(Thread::System)
 }
 
+/// Runs `part` for each number below `count`, on a thread each where the system has room for one.
+pub fn run_parallel(count: usize, part: &(dyn Fn(usize) + Sync)) {
+    if_simulated!((0..count).for_each(part));
+    std::thread::scope(|scope| {
+        for number in (0..count).rev() {
+            let thread = || std::thread::Builder::new().spawn_scoped(scope, move || part(number));
+            if number == 0 || thread().is_err() {
+                part(number);
+            }
+        }
+    });
+}
+
 pub fn sleep(duration: Duration) {
     if_simulated!(simulator::block_on(simulator::sleep_until(simulator::now() + duration)));
     std::thread::sleep(duration);

@@ -136,6 +136,11 @@ impl IndexDefinition {
         &self.prefixes
     }
 
+    /// The names or paths that it reads from a document. One may occur twice.
+    pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
+        self.fields.iter().map(|field| &field.path[..])
+    }
+
     /// The field that queries call `name`, and its position in the schema.
     pub(crate) fn field(&self, name: &[u8]) -> Option<(usize, &Field)> {
         self.positions.get(name).map(|&position| (position, &self.fields[position]))

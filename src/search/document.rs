@@ -19,7 +19,8 @@ pub struct DocumentStamp {
     pub vnode: VnodeId,
     /// Differs whenever the content does.
     pub version: u64,
-    /// The time of the last write, equal on all replicas. It breaks ties, the earlier first.
+    /// The time of the last write, equal on all replicas. It breaks ties: the earlier is first,
+    /// unless the order is descending.
     pub written_at: u64,
     /// When the key or one of its fields expires, so that it must be read again.
     pub valid_until: Option<UnixMs>,

@@ -153,6 +153,16 @@ impl IndexRequest {
 }
 
 impl PartialResult {
+    /// About how many rows it has, which says how long it takes to encode or merge.
+    pub fn row_count(&self) -> usize {
+        match &self.0 {
+            PartKind::Search(part) => part.row_count(),
+            PartKind::Aggregate(part) => part.row_count(),
+            PartKind::TagValues(part) => part.row_count(),
+            PartKind::Info(_) => 1,
+        }
+    }
+
     /// Encodes it for the client's node.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();

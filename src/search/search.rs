@@ -403,6 +403,10 @@ impl SearchHit {
 ///        fields: varint │ ( name: bytes │ value ) …
 /// ```
 impl SearchPart {
+    pub(crate) fn row_count(&self) -> usize {
+        self.hits.len()
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.total);
         out.put_varint(self.hits.len() as u64);

@@ -64,6 +64,10 @@ pub(crate) fn write_tag_values(parts: Vec<TagValuesPart>, out: &mut Reply) {
 /// tags: varint │ tag: bytes …
 /// ```
 impl TagValuesPart {
+    pub(crate) fn row_count(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.0.len() as u64);
         self.0.iter().for_each(|tag| out.put_bytes(tag));

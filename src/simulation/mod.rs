@@ -35,6 +35,7 @@ mod replication;
 mod restores;
 mod rules;
 mod scenario;
+mod search;
 mod seeds;
 mod shards;
 mod stalls;

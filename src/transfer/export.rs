@@ -11,6 +11,7 @@ use kvorum_rdb::value::RdbValue;
 
 use super::backup::marker::is_restore_marker;
 use super::connection::Requester;
+use super::indexes::{describe_index, index_names};
 use super::key_scan::{database_sizes, drop_repeated_entries, dump_keys, for_each_page, libraries};
 use super::report::TransferReport;
 use super::target::TargetCluster;
@@ -33,6 +34,10 @@ pub fn export(
     out: impl Write,
     report: &mut TransferReport,
 ) -> io::Result<()> {
+    for name in index_names(&mut nodes[0])?.unwrap_or_default() {
+        report
+            .remark(format!("warning: the file lacks {}; create it again", describe_index(&name)));
+    }
     let (libraries, mut total) = (libraries(&mut nodes[0])?, 0);
     for node in &mut *nodes {
         total += database_sizes(node)?.iter().map(|(_, size)| size).sum::<u64>();

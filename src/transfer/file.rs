@@ -165,6 +165,9 @@ impl FileImport<'_> {
             }
             let info = loader.load_rdb(&mut reader)?;
             (start, self.json_module) = (info.size, info.json_module);
+            if info.may_have_indexes {
+                loader.report.remark("warning: a file's search indexes are left out; run FT.CREATE for any that it has");
+            }
             if self.destination.cluster().is_some() {
                 loader.finish()?;
             }

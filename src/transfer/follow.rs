@@ -440,8 +440,12 @@ impl<'a> Follower<'a> {
             loader.slots = shard.slots.clone();
             let file = loader.report.counting(File::open(path)?);
             let info = loader.load_rdb(BufReader::with_capacity(BUFFER_SIZE, file));
-            shard.position.database =
-                info.map_err(|why| about("the snapshot", why))?.stream_database;
+            let info = info.map_err(|why| about("the snapshot", why))?;
+            shard.position.database = info.stream_database;
+            // They may be newer than the snapshot. The stream then drops and creates them again.
+            if info.may_have_indexes {
+                loader.load_indexes(&mut self.source.connect_to_primary(&shard.slots)?)?;
+            }
         }
         loader.finish()?;
         (self.checkpoint.phase, self.is_resumed) = (FollowPhase::Following, false);
@@ -697,6 +701,9 @@ fn copy_differences(
     if let Some(texts) = comparison.differing_libraries(loader.report)? {
         target.call_until_answered(&[b"FUNCTION", b"FLUSH"])?;
         texts.iter().try_for_each(|text| loader.load_library(text))?;
+    }
+    for shard in shards {
+        loader.load_indexes(&mut source.connect(&shard.address)?)?;
     }
     comparison.compare_all(|_, differences| {
         count += differences.len() as u64;

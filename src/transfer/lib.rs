@@ -22,6 +22,7 @@ pub mod export;
 pub mod feed;
 pub mod file;
 pub mod follow;
+mod indexes;
 mod key_list;
 mod key_scan;
 mod key_write;

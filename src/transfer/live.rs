@@ -65,12 +65,16 @@ fn copy_shard(source: &LiveServer, shard: &Shard, loader: &mut KeyLoader<'_>) ->
         SnapshotEnd::Mark(_) => None,
     });
     let snapshot = loader.report.counting(&mut connection.frames);
-    loader.load_rdb(BufReader::with_capacity(BUFFER_SIZE, snapshot)).map(drop)
+    match loader.load_rdb(BufReader::with_capacity(BUFFER_SIZE, snapshot))?.may_have_indexes {
+        true => loader.load_indexes(&mut source.connect(&shard.address)?),
+        false => Ok(()),
+    }
 }
 
 fn copy_by_scan(server: &mut dyn Requester, loader: &mut KeyLoader<'_>) -> io::Result<()> {
     let texts = source_libraries(server, loader.report)?;
     texts.iter().flatten().try_for_each(|text| loader.load_library(text))?;
+    loader.load_indexes(server)?;
     loader.report.begin_step(Some(database_sizes(server)?.iter().map(|(_, size)| size).sum()));
     for_each_page(server, |server, database, keys| {
         for (key, dumped) in keys.iter().zip(dump_keys(server, keys)?) {

@@ -20,9 +20,10 @@ use kvorum_resp::value::RespValue;
 
 use super::backup::marker::{RestoreMarker, is_restore_marker};
 use super::bulk_writer::{BulkWriter, KeptKey};
-use super::connection::successful;
+use super::connection::{Requester, successful};
 use super::deadline::{HeldDeadlines, hold};
 use super::document_write::JsonModule;
+use super::indexes::{copy_indexes, is_index_data};
 use super::key_scan::DumpedKey;
 use super::key_write::{KeyWrite, WriteMode, delete_key};
 use super::report::TransferReport;
@@ -48,6 +49,8 @@ pub(super) struct SnapshotInfo {
     pub(super) size: u64,
     /// The JSON module that goes with the server that has written it, if that is known.
     pub(super) json_module: Option<JsonModule>,
+    /// Whether it has data of a search module, which was skipped.
+    pub(super) may_have_indexes: bool,
 }
 
 pub(super) struct KeyLoader<'a> {
@@ -122,7 +125,7 @@ impl<'a> KeyLoader<'a> {
     /// Loads an RDB file, and leaves `reader` behind it.
     pub(super) fn load_rdb(&mut self, reader: impl BufRead) -> io::Result<SnapshotInfo> {
         let (mut reader, mut stream_database) = (RdbReader::open(reader)?, 0);
-        let mut json_module = None;
+        let (mut json_module, mut may_have_indexes) = (None, false);
         while let Some(record) = reader.next_record()? {
             match record {
                 RdbRecord::Key(key) => self.load_key(key, |sink| reader.read_value(sink))?,
@@ -137,12 +140,13 @@ impl<'a> KeyLoader<'a> {
                     json_module.get_or_insert(JsonModule::RedisJson);
                 }
                 RdbRecord::Aux(..) => {}
+                RdbRecord::ModuleData(what) if is_index_data(&what) => may_have_indexes = true,
                 RdbRecord::ModuleData(what) => {
                     self.report.add_unsupported(format!("data of a module: {what}"));
                 }
             }
         }
-        Ok(SnapshotInfo { stream_database, size: reader.offset(), json_module })
+        Ok(SnapshotInfo { stream_database, size: reader.offset(), json_module, may_have_indexes })
     }
 
     /// Loads a key from its DUMP payload.
@@ -171,6 +175,11 @@ impl<'a> KeyLoader<'a> {
         }
         self.report.libraries += 1;
         Ok(())
+    }
+
+    /// Creates the search indexes that a running source has.
+    pub(super) fn load_indexes(&mut self, source: &mut dyn Requester) -> io::Result<()> {
+        copy_indexes(source, self.writable_target(), self.report)
     }
 
     pub(super) fn delete(&mut self, database: u64, name: &[u8]) -> io::Result<()> {

@@ -28,6 +28,7 @@ use super::connection::{
 };
 use super::deadline::HeldDeadlines;
 use super::document_write::{DocumentWrite, JsonModule};
+use super::indexes::{is_repeat, replayed_index_command};
 use super::key_scan::for_each_page;
 use super::progress_marker::{parse_marker, read_markers};
 use super::report::TransferReport;
@@ -155,6 +156,7 @@ pub(super) struct Replayer<'t> {
 /// command has been applied.
 pub(super) fn is_barrier(command: &StreamedCommand) -> bool {
     ["flushall", "flushdb", "function", "script"].iter().any(|it| is_keyword(&command.args[0], it))
+        || replayed_index_command(&command.args).is_some()
 }
 
 impl<'t> Replayer<'t> {
@@ -529,14 +531,16 @@ impl<'t> Replayer<'t> {
                 return self.clear_slots(target, only_database).map(|()| flushed);
             }
             self.forget_markers();
+        } else if let Some(command) = replayed_index_command(&command.args) {
+            args = command;
         } else if is(1, "load") && is(0, "function") && !is(2, "replace") {
             args.insert(2, b"REPLACE");
         } else if is(1, "restore") && args.len() >= 3 && !is(3, "flush") {
             args.splice(3.., [b"REPLACE".as_slice()]);
         }
         match target.ask_until_answered(only_database.unwrap_or(0), &args)? {
-            // Every primary of a cluster deletes the library.
-            RespValue::Error(text) if text.ends_with(b"Library not found") => {}
+            // Every primary of a cluster deletes the library, and changes the index.
+            RespValue::Error(text) if text.ends_with(b"Library not found") || is_repeat(&text) => {}
             RespValue::Error(text) => {
                 report.add_unsupported(format!("{}: {}", printable(args[0]), printable(&text)));
             }

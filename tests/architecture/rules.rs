@@ -35,6 +35,7 @@ pub(crate) const MODULES: &[Module] = &[
     module(3, "diagnosis", SANS_IO),
     module(3, "meta", SANS_IO),
     module(3, "script", SANS_IO),
+    module(3, "search", SANS_IO),
     module(4, "net", DOES_IO),
     module(4, "value", SANS_IO),
     module(5, "command", SANS_IO),

@@ -44,6 +44,7 @@ const SUBLAYERS: &[(&str, &[&str])] = &[
             "regions",
             "data_limits",
             "topology",
+            "search",
             "backup",
             PARENT,
         ],

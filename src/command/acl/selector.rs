@@ -168,6 +168,16 @@ impl Selector {
         self.allows_key(key, READ)
     }
 
+    /// A pattern that ends with a wildcard matches every extension of what it matches.
+    pub(super) fn can_access_prefix(&self, prefix: &[u8], writes: bool) -> bool {
+        let required = if writes { READ | WRITE } else { READ };
+        let allows = |KeyPattern { permissions, glob }: &KeyPattern| {
+            let is_open = glob.ends_with(b"*") && !glob.ends_with(b"\\*") && !glob.contains(&b'[');
+            permissions & required == required && is_open && is_match(glob, prefix)
+        };
+        self.has_all_keys || self.keys.iter().any(allows)
+    }
+
     pub(super) fn can_read_all_keys(&self) -> bool {
         let is_all = |pattern: &KeyPattern| pattern.permissions & READ != 0 && pattern.glob == b"*";
         self.has_all_keys || self.keys.iter().any(is_all)

@@ -203,6 +203,18 @@ impl User {
         self.selectors().any(|selector| selector.can_read(key))
     }
 
+    /// Whether one selector allows a request, and to read every key with `prefix`; with `writes`, also
+    /// to write it.
+    pub fn can_access_prefix(
+        &self,
+        (spec, args): (&Spec, &[&[u8]]),
+        prefix: &[u8],
+        writes: bool,
+    ) -> bool {
+        self.selectors()
+            .any(|it| it.can_access_prefix(prefix, writes) && it.check(spec, args).is_ok())
+    }
+
     /// Whether some selector may read every key.
     pub fn can_read_all_keys(&self) -> bool {
         self.selectors().any(Selector::can_read_all_keys)

@@ -5,5 +5,6 @@ pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod diagnostics;
 pub(crate) mod pubsub;
+pub mod search;
 pub(crate) mod sentinel;
 pub(crate) mod server;

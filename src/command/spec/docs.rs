@@ -29,6 +29,8 @@ pub enum CommandGroup {
     Stream,
     /// JSON documents.
     Json,
+    /// Search indexes.
+    Search,
     /// Connection management.
     Connection,
     /// Node management.
@@ -62,6 +64,7 @@ impl CommandGroup {
             CommandGroup::Geo => "geo",
             CommandGroup::Stream => "stream",
             CommandGroup::Json => "json",
+            CommandGroup::Search => "search",
             CommandGroup::Connection => "connection",
             CommandGroup::Server => "server",
             CommandGroup::Cluster => "cluster",

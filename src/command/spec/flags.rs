@@ -160,11 +160,13 @@ pub enum AclCategory {
     Scripting,
     /// JSON documents.
     Json,
+    /// Search indexes.
+    Search,
 }
 
 impl AclCategory {
     /// Every category with its name, in Redis's order.
-    pub const ALL: [(AclCategory, &'static str); 22] = [
+    pub const ALL: [(AclCategory, &'static str); 23] = [
         (AclCategory::Keyspace, "keyspace"),
         (AclCategory::Read, "read"),
         (AclCategory::Write, "write"),
@@ -187,6 +189,7 @@ impl AclCategory {
         (AclCategory::Transaction, "transaction"),
         (AclCategory::Scripting, "scripting"),
         (AclCategory::Json, "json"),
+        (AclCategory::Search, "search"),
     ];
 
     /// Looks up a category by name, ignoring case.

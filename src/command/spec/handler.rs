@@ -35,6 +35,8 @@ pub enum SessionCommand {
     Script(Script),
     /// See [`Function`].
     Function(Function),
+    /// See [`Search`].
+    Search(Search),
     /// See [`Transaction`].
     Transaction(Transaction),
     /// See [`Pubsub`].
@@ -149,6 +151,10 @@ command_names! {
 command_names! {
     /// KV.REPORT's subcommands.
     Report { BigKeys Events History HotKeys Key Slowlog Stats }
+}
+command_names! {
+    /// The `FT.*` commands.
+    Search { Aggregate Create CursorDel CursorRead DropIndex Info List Search TagVals }
 }
 command_names! {
     /// Transaction commands.

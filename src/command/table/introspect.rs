@@ -4,7 +4,8 @@
 //! keys, and redis-cli for its hints.
 
 use crate::args::glob;
-use crate::json::MODULE_NAME;
+use crate::json;
+use crate::server_specs::search;
 use crate::spec::Spec;
 use crate::spec::docs::{Arg, CommandDocs};
 use crate::spec::flags::{AccessFlags, AclCategories, AclCategory, CommandFlags, Flag};
@@ -185,7 +186,8 @@ impl CommandFilter<'_> {
             CommandFilter::Category(category) => category.is_some_and(|c| spec.categories.has(c)),
             CommandFilter::Pattern(pattern) => glob::matches_nocase(pattern, spec.name.as_bytes()),
             CommandFilter::Module(name) => {
-                is_keyword(name, MODULE_NAME) && spec.name.starts_with("json.")
+                is_keyword(name, json::MODULE_NAME) && spec.name.starts_with("json.")
+                    || is_keyword(name, search::MODULE_NAME) && spec.name.starts_with("ft.")
             }
         }
     }

@@ -28,6 +28,7 @@ const FAMILIES: &[&[Spec]] = &[
     super::zset::specs::SPECS,
     super::geo::specs::SPECS,
     super::json::specs::SPECS,
+    super::server_specs::search::SPECS,
     super::key::specs::SPECS,
     super::key::sort_specs::SPECS,
     super::server_specs::connection::SPECS,

@@ -81,6 +81,7 @@ pub(super) enum CatalogKey {
     Libraries = 0,
     RestoreMarker = 1,
     FollowMarker = 2,
+    Indexes = 3,
 }
 
 /// How much of a vnode a member has, from worst to best.
@@ -170,6 +171,7 @@ impl BackupRequest {
             7 if id == 0 => Self::Values(CatalogKey::Libraries),
             7 if id == 1 => Self::Values(CatalogKey::RestoreMarker),
             7 if id == 2 => Self::Values(CatalogKey::FollowMarker),
+            7 if id == 3 => Self::Values(CatalogKey::Indexes),
             8 => Self::Follow { id, follower: at.varint()?, vnodes: vnodes(at)? },
             9 => Self::Round { id, number: at.varint()?, confirmed: at.varint()? },
             10 => Self::Recheck { id, keys: read_rest(at, |at| Ok(at.bytes()?.to_vec()))? },
@@ -220,6 +222,7 @@ mod tests {
             (BackupRequest::Values(CatalogKey::Libraries), b"\x07\0\0"),
             (BackupRequest::Values(CatalogKey::RestoreMarker), b"\x07\x01\0"),
             (BackupRequest::Values(CatalogKey::FollowMarker), b"\x07\x02\0"),
+            (BackupRequest::Values(CatalogKey::Indexes), b"\x07\x03\0"),
             (
                 BackupRequest::Follow { id: 9, follower: 7, vnodes: vec![VnodeId(4)] },
                 b"\x08\x09\0\x07\x04",

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::clock;
+use crate::search::catalog;
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::restore_marker::finishing_command;
+use kvorum_base::shared_sort::SharedSort;
 use kvorum_base::time::UnixMs;
 use kvorum_base::wire::Cursor;
 use kvorum_coordinator::reachability::Reachability;
@@ -57,6 +59,8 @@ pub struct BackupRun {
     pub warnings: BTreeSet<String>,
     /// The function libraries, for a stale backup: FUNCTION DUMP may need a majority.
     pub libraries: Option<Vec<Vec<u8>>>,
+    /// The arguments of FT.CREATE for each index, sorted.
+    pub indexes: Vec<Vec<Vec<u8>>>,
 }
 
 impl BackupRun {
@@ -119,7 +123,12 @@ impl BackupRun {
             losses: Vec::new(),
             warnings,
             libraries: None,
+            indexes: Vec::new(),
         };
+        // Before the instants, so that a round has no definition from after its time.
+        let indexes = run.read_values(&plan, CatalogKey::Indexes).await?.unwrap_or_default();
+        run.indexes = indexes.iter().filter_map(|stored| catalog::decode(stored)).collect();
+        run.indexes.shared_sort();
         // Before and after the instants, since a restore may end or begin in between.
         run.check_restores(&plan, purpose).await?;
         let begin = |(source, vnodes)| (source, request(vnodes));

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 
 use crate::common::clock;
 use crate::common::function_cache::LIBRARIES_KEY;
+use crate::search::catalog::CATALOG_KEY;
 use kvorum_anti_entropy::recovery::LossExtent;
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
@@ -319,6 +320,7 @@ impl CatalogKey {
     pub(super) fn stored_names(self, backups: &Backups) -> Vec<Vec<u8>> {
         let name = match self {
             CatalogKey::Libraries => return vec![LIBRARIES_KEY.to_vec()],
+            CatalogKey::Indexes => return vec![CATALOG_KEY.to_vec()],
             CatalogKey::RestoreMarker => RESTORE_MARKER.as_bytes(),
             CatalogKey::FollowMarker => FOLLOW_MARKER.as_bytes(),
         };

@@ -35,6 +35,8 @@ pub(crate) enum Capability {
     RemoteClients = 57,
     /// Collects the names of changed keys for a follower.
     Feeds = 58,
+    /// Keeps search indexes, and answers queries.
+    Search = 59,
 }
 
 /// A set of up to 64 capabilities. Bits that this release does not know have no effect.
@@ -62,6 +64,7 @@ impl Capabilities {
         Capability::Chains,
         Capability::RemoteClients,
         Capability::Feeds,
+        Capability::Search,
     ]);
 
     /// Those of this node.

@@ -435,6 +435,7 @@ impl Cluster {
         // All releases route around a member that says so, whatever its reason.
         let is_far_behind = !self.unsettled.common_proofs().covers(Proofs::ALL_CAUGHT_UP)
             || self.is_undersized.load(Ordering::Acquire)
+            || self.is_building_indexes.load(Ordering::Acquire)
             || self.has_much_damage.load(Ordering::Acquire);
         let was_far_behind = std::mem::replace(&mut entry.is_far_behind, is_far_behind);
         let is_current = self.unsettled.read(PendingSync::is_quorum_eligible)

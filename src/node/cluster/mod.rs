@@ -86,6 +86,9 @@ pub struct Cluster {
     pub(super) config_check: ConfigCheck,
     /// Whether this node yields to others because it is full at a lower `maxmemory` than theirs.
     pub(super) is_undersized: AtomicBool,
+    /// Whether this node has started, and has yet to build its search indexes. It then coordinates
+    /// only what no other node can.
+    pub(super) is_building_indexes: AtomicBool,
     /// Whether it has lately restored so many values that others should coordinate.
     pub(crate) has_much_damage: AtomicBool,
     /// Whether it is about to drop unreadable keys, and to recover their vnodes.
@@ -134,6 +137,7 @@ impl Cluster {
             seed: node_state.seed(),
             config_check: ConfigCheck::new(nodes.len()),
             is_undersized: AtomicBool::new(false),
+            is_building_indexes: AtomicBool::new(false),
             has_much_damage: AtomicBool::new(false),
             is_dropping_keys: AtomicBool::new(false),
             histories: HistoryCheck::new(node_state, id, &nodes),

@@ -57,10 +57,10 @@ impl Engine {
         snapshot_group_log(log, self.maintenance.compaction(), into)
     }
 
-    /// Bytes that count against `maxmemory`, in all stores.
+    /// Bytes that count against `maxmemory`, in all stores and indexes.
     pub(super) fn total_used(&self) -> u64 {
         let of_groups: usize = self.attached().iter().map(|group| group.store.used()).sum();
-        (self.store.used() + of_groups) as u64
+        (self.store.used() + of_groups + self.indexes.used()) as u64
     }
 
     /// Divides `maxmemory` among the stores, and tells each how much of the process's memory the
@@ -70,7 +70,9 @@ impl Engine {
         if limit == 0 {
             return;
         }
-        let attached = self.attached();
+        let (attached, indexes) = (self.attached(), self.indexes.used());
+        let (limit, resident) =
+            (limit.saturating_sub(indexes).max(limit / 4), resident.saturating_sub(indexes as u64));
         let stores = attached.iter().map(|group| &group.store).chain([&self.store]);
         let used: usize = stores.clone().map(|store| store.used()).sum();
         for store in stores {

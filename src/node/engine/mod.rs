@@ -11,6 +11,7 @@ mod cold_read;
 pub(super) mod data_loss;
 mod defragmenter;
 pub mod incidents;
+pub(crate) mod index_memory;
 pub mod jobs;
 pub(super) mod last_txns;
 pub mod loading;
@@ -179,6 +180,8 @@ pub struct Engine {
     pub(super) log_outages: LogOutages,
     /// Whether a write would need a disk that has only its reserve left.
     pub(super) needs_full_disk: AtomicBool,
+    /// The memory of the search indexes, those of the groups included.
+    pub(crate) indexes: Arc<index_memory::IndexMemory>,
     /// Wakes the task that measures the disk.
     pub(crate) space_changed: Arc<Notify>,
     /// Whether compaction needs the rest of some member's reserve.
@@ -237,6 +240,7 @@ impl Engine {
             scrubber: Scrubber::default(),
             log_outages: LogOutages::default(),
             needs_full_disk: AtomicBool::new(false),
+            indexes: Arc::default(),
             space_changed: Arc::default(),
             awaits_compaction: AtomicBool::new(false),
             groups_on_disk: AtomicUsize::new(1),
@@ -469,7 +473,7 @@ impl Engine {
     /// Why the data may not grow, if it may not.
     #[inline(never)] // One copy for several hot callers.
     pub(super) fn capacity_error(&self, now: UnixMs) -> Option<WriteError> {
-        match self.store.has_capacity(now) {
+        match self.store.has_capacity(now) && !self.indexes.is_full() {
             _ if self.has_only_reserve() => Some(WriteError::DiskReserve),
             true => self.store.is_disk_limit_reached().then_some(WriteError::DiskLimit),
             false => Some(WriteError::Oom),

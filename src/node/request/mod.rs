@@ -25,6 +25,7 @@ pub(super) mod forward;
 pub mod group;
 mod handover_queue;
 mod inflight;
+mod internal;
 mod invoke;
 pub mod local;
 mod locator;

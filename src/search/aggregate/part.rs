@@ -48,6 +48,10 @@ pub(super) fn sort_hits(hits: &mut [AggregateHit]) {
 }
 
 impl AggregatePart {
+    pub(crate) fn row_count(&self) -> usize {
+        self.hits.len()
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.total);
         out.put_varint(self.hits.len() as u64);

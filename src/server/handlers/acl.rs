@@ -122,7 +122,7 @@ fn submit(server: &Server, session: &mut Session, change: UserChange) -> Result<
     }
     server.node.topology.change_users(change, session.protocol, &session.replies);
     session.track_pending(Submitted::Pending, ExpectedReply::Write);
-    session.is_changing_users = true;
+    session.is_awaiting_task = true;
     Ok(())
 }
 

@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering;
 
 use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::time::UnixMs;
-use kvorum_command::json::{MODULE_NAME, MODULE_VERSION};
+use kvorum_command::json;
+use kvorum_command::server_specs::search;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::Info;
 use kvorum_command::spec::parse::{is_keyword, parse_i64};
@@ -101,19 +102,32 @@ fn role(server: &Server, out: &mut Reply) {
     out.array(0);
 }
 
+/// The names and versions of the modules whose commands are built in.
+const MODULES: [(&str, i64); 2] =
+    [(json::MODULE_NAME, json::MODULE_VERSION), (search::MODULE_NAME, search::MODULE_VERSION)];
+
 /// The reply of MODULE LIST, which HELLO has too.
 pub(super) fn write_module_list(out: &mut Reply) {
-    out.array(1);
-    out.map(4);
-    ["name", MODULE_NAME, "ver"].iter().for_each(|word| out.bulk(word.as_bytes()));
-    out.integer(MODULE_VERSION);
-    ["path", "", "args"].iter().for_each(|word| out.bulk(word.as_bytes()));
-    out.array(0);
+    out.array(MODULES.len());
+    for (name, version) in MODULES {
+        out.map(4);
+        ["name", name, "ver"].iter().for_each(|word| out.bulk(word.as_bytes()));
+        out.integer(version);
+        ["path", "", "args"].iter().for_each(|word| out.bulk(word.as_bytes()));
+        out.array(0);
+    }
 }
 
-fn write_modules(_: &Server, info: &mut InfoWriter) {
+fn write_modules(server: &Server, info: &mut InfoWriter) {
     const REST: &str = "api=1,filters=0,usedby=[],using=[],options=[]";
-    info.field("module", format_args!("name={MODULE_NAME},ver={MODULE_VERSION},{REST}"));
+    for (name, version) in MODULES {
+        info.field("module", format_args!("name={name},ver={version},{REST}"));
+    }
+    let usage = server.node.search.usage();
+    info.field("search_number_of_indexes", usage.indexes);
+    info.field("search_indexes_building", usage.building);
+    info.field("search_indexes_too_large", usage.too_large);
+    info.field("search_used_memory_indexes", usage.memory);
 }
 
 /// A section's name and the function that writes it.

@@ -170,6 +170,7 @@ fn describe(node: &Node, run: &BackupRun) -> RespValue {
         ("keys", integer(run.keys)),
         ("warnings", RespValue::array(run.warnings.iter().cloned().map(RespValue::bulk))),
         ("libraries", run.libraries.clone().map_or(RespValue::Null, words)),
+        ("indexes", RespValue::array(run.indexes.iter().cloned().map(words))),
         ("losses", RespValue::array(run.losses.iter().map(loss_text))),
         ("time", integer(run.taken_at.0)),
         ("history", RespValue::array(node.backups.history_ids().into_iter().map(id_text))),

@@ -15,10 +15,10 @@ use kvorum_base::shared_sort::SharedSort;
 use kvorum_command::spec::handler::Report;
 use kvorum_metrics::exposition::MetricSet;
 use kvorum_metrics::latency_buckets::BOUNDS_NS;
-use kvorum_node::backup;
 use kvorum_node::common::reply_queue::ReplyBytes;
 use kvorum_node::common::{Submitted, clock};
 use kvorum_node::topology::failover::{LINKS_REPORT_KIND, TRANSFER_REPORT_KIND};
+use kvorum_node::{backup, search};
 use kvorum_resp::decode::decode;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::value::{self, RespValue};
@@ -75,6 +75,9 @@ pub(crate) fn install(server: &Arc<Server>) {
             return Box::pin(
                 writer.server.node.backups.clone().answer_backup_request(key.to_vec()),
             );
+        }
+        if kind == search::REPORT_KIND {
+            return Box::pin(writer.server.node.search.clone().answer_search_request(key.to_vec()));
         }
         if kind == LINKS_REPORT_KIND {
             return Box::pin(std::future::ready(writer.server.node.topology.reachable_members()));

@@ -25,6 +25,7 @@ pub(super) mod persistence;
 pub(super) mod pubsub;
 pub(super) mod remote_clients;
 pub(super) mod scripting;
+pub(super) mod search;
 pub(super) mod sentinel;
 pub(super) mod sentinel_events;
 pub(super) mod slowlog;

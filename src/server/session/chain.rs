@@ -70,7 +70,7 @@ impl Session {
     fn can_follow(&self, spec: &Spec, args: &[&[u8]]) -> bool {
         // The coordinator reports a script's reads for the connection's latest script only.
         let is_settled =
-            self.multi.unsettled.is_none() && !self.is_changing_users && self.tracking.is_none();
+            self.multi.unsettled.is_none() && !self.is_awaiting_task && self.tracking.is_none();
         is_settled
             && match spec.run {
                 ExecKind::Slot(_) | ExecKind::PerKey { .. } => !spec.can_block(args),

@@ -39,7 +39,7 @@ use crate::Server;
 use crate::handlers::monitor::MonitorTiming;
 use crate::handlers::{
     acl, client, cluster, config, connection, functions, info, kv, latency, memory, persistence,
-    pubsub, scripting, sentinel, slowlog, transaction,
+    pubsub, scripting, search, sentinel, slowlog, transaction,
 };
 use kvorum_node::common::{Progress, Request, RequestOutcome, Submitted};
 
@@ -354,6 +354,9 @@ impl Session {
         self.record_write(server, request);
         let routes_version = server.node.cluster.version();
         if matches!(spec.run, ExecKind::FanOut(_)) {
+            if let Some(line) = self.take_index_drop_error(spec) {
+                return out.error(line);
+            }
             // The console shows the whole cluster.
             self.batch.scans_own_slots =
                 server.settings().scan_own_slots && !self.client.is_console();
@@ -433,6 +436,7 @@ impl Session {
             SessionCommand::Kv(what) => kv::run(server, self, what, spec, args, out),
             SessionCommand::Script(what) => scripting::run(server, self, what, args, out),
             SessionCommand::Function(what) => functions::run(server, self, what, spec, args, out),
+            SessionCommand::Search(what) => search::run(server, self, (what, spec), args),
             SessionCommand::Transaction(what) => transaction::run(server, self, what, args, out),
             SessionCommand::Pubsub(what) => pubsub::run(server, self, what, args, out),
             SessionCommand::Monitor => self.start_monitor(server, out),
@@ -480,7 +484,7 @@ impl Session {
     /// Whether a request must wait until the earlier ones are answered.
     #[inline]
     pub(crate) fn conflicts(&self, server: &Server, request: &ScannedRequest<'_>) -> bool {
-        unlikely!(self.multi.unsettled.is_some() || self.is_changing_users)
+        unlikely!(self.multi.unsettled.is_some() || self.is_awaiting_task)
             || self.pending > 0
                 && request
                     .spec
@@ -493,7 +497,9 @@ impl Session {
         if spec.name == "waitaof" && self.may_have_written_linear(server) {
             return true;
         }
-        if !spec.is_key_first && self.may_span_shards(server, spec, args) {
+        let is_search =
+            || matches!(unwrapped(spec, args).0.run, ExecKind::Session(SessionCommand::Search(_)));
+        if !spec.is_key_first && (is_search() || self.may_span_shards(server, spec, args)) {
             return true;
         }
         if self.order.is_empty() && !self.multi.is_open() {

@@ -30,6 +30,7 @@ pub(super) mod remote_part;
 pub(super) mod script_fetch;
 mod subscription_wait;
 pub(super) mod subscriptions;
+mod task_reply;
 pub(super) mod tracking;
 
 use std::future::poll_fn;
@@ -137,8 +138,9 @@ pub(super) struct Session {
     /// A copy of the client's, for the admission check.
     pub(super) role: ListenerRole,
     pub(super) login: Login,
-    /// Whether its last request changes the users. Later ones wait for the reply.
-    pub(super) is_changing_users: bool,
+    /// Whether a task answers its last request, such as a change of the users. Later ones wait for the reply.
+    pub(super) is_awaiting_task: bool,
+    index_drop: Option<task_reply::IndexDrop>,
     pub(super) quorum_override: QuorumOverride,
     pub(super) readonly: bool,
     /// Whether its commands count as key accesses (off with `CLIENT NO-TOUCH`).
@@ -365,7 +367,8 @@ impl Session {
             protocol: Protocol::Resp2,
             role: client.role,
             login: Login::anonymous(server),
-            is_changing_users: false,
+            is_awaiting_task: false,
+            index_drop: None,
             settings,
             quorum_override: QuorumOverride::default(),
             readonly: client.role == ListenerRole::Replica,
@@ -654,7 +657,7 @@ impl Session {
             self.blocked = None;
             self.may_publish = false;
             self.followers = chain::PendingFollowers::default();
-            self.is_changing_users = false;
+            self.is_awaiting_task = false;
         }
     }
 
@@ -745,7 +748,7 @@ impl Session {
         out: &mut Reply,
     ) -> io::Result<()> {
         debug!(client = self.client.id, "the user's access was revoked; closing the connection");
-        if self.is_changing_users { self.finish(server, writer, out).await } else { Ok(()) }
+        if self.is_awaiting_task { self.finish(server, writer, out).await } else { Ok(()) }
     }
 
     /// On shutdown: answers the in-flight requests, within a timeout.

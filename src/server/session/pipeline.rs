@@ -235,7 +235,7 @@ impl Session {
         {
             return Some(StopReason::AwaitReplies);
         }
-        if let Ok(spec @ Spec { run: ExecKind::Session(_), .. }) = spec
+        if let Ok(spec @ Spec { run: ExecKind::Session(_) | ExecKind::FanOut(_), .. }) = spec
             && self.must_fetch(server, spec, args)
         {
             return Some(StopReason::AwaitReplies);

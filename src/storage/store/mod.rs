@@ -26,6 +26,7 @@
 //! point_in_time       reading all keys as they were at one instant
 //! change_tracker      the names of the keys that have changed since a follower's last round
 //! name_set            the sets that hold those names
+//! derived_read        reading keys for a search index
 //! fast_path           fast paths for common writes
 //! counter             increments on a single node
 //! defrag              moving keys out of sparse pages
@@ -60,6 +61,7 @@ mod concurrent_rewrite;
 pub mod damage;
 pub mod defrag;
 mod dependent_write;
+pub mod derived_read;
 pub mod disk_space;
 mod entry_change;
 pub mod eviction;

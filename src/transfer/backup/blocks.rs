@@ -22,7 +22,8 @@ use kvorum_rdb::file::has_header;
 
 /// The first bytes of a backup.
 pub(crate) const MAGIC: &[u8; 8] = b"KVBACKUP";
-const VERSION: u32 = 1;
+/// The versions differ only in the [catalog](super::catalog).
+const VERSION_MAX: u8 = 2;
 const HEADER_SIZE: usize = MAGIC.len() + size_of::<u32>();
 
 /// The most content in a block.
@@ -47,8 +48,8 @@ pub(crate) struct BlockWriter<W> {
 }
 
 impl<W: Write> BlockWriter<W> {
-    pub(super) fn create(mut out: W) -> io::Result<BlockWriter<W>> {
-        let header = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
+    pub(super) fn create(mut out: W, version: u8) -> io::Result<BlockWriter<W>> {
+        let header = [&MAGIC[..], &u32::from(version).to_le_bytes()].concat();
         out.write_all(&header)?;
         Ok(BlockWriter::resume(out, xxh3_64(&header), HEADER_SIZE as u64))
     }
@@ -112,22 +113,23 @@ fn invalid(text: impl Into<String>) -> io::Error {
 }
 
 impl<R: Read> BlockReader<R> {
-    pub(super) fn open(mut input: R) -> io::Result<BlockReader<R>> {
+    /// Also returns the version.
+    pub(super) fn open(mut input: R) -> io::Result<(BlockReader<R>, u8)> {
         let mut header = Vec::new();
         input.by_ref().take(HEADER_SIZE as u64).read_to_end(&mut header)?;
-        match header.strip_prefix(MAGIC).map(<[u8; 4]>::try_from) {
-            Some(Ok(version)) if version == VERSION.to_le_bytes() => {}
+        let version = match header.strip_prefix(MAGIC).map(<[u8; 4]>::try_from) {
+            Some(Ok([version @ 1..=VERSION_MAX, 0, 0, 0])) => version,
             Some(Ok(version)) => {
                 return Err(invalid(format!(
-                    "the backup has format {}, and this release reads format {VERSION}: it is \
+                    "the backup has format {}, and this release reads up to {VERSION_MAX}: it is \
                      damaged, or needs a later release",
                     u32::from_le_bytes(version)
                 )));
             }
             _ => return Err(invalid(describe_other_file(&header))),
-        }
+        };
         let reader = BlockReader::of_endless(input, xxh3_64(&header), HEADER_SIZE as u64);
-        Ok(BlockReader { is_endless: false, ..reader })
+        Ok((BlockReader { is_endless: false, ..reader }, version))
     }
 
     /// Reads blocks up to the end of `input`, which is at `offset` of its file.

@@ -2,11 +2,16 @@
 //!
 //! ```text
 //! id │ time │ cluster │ release │ layout │ level │ [warning] │ [[keyspace]] │ [user] │ [library]
+//!    │ [[argument of FT.CREATE]]
 //! ```
+//!
+//! Only version 2 has the last list. It is written only if there is an index, so that the previous
+//! release can read all other backups.
 
 use std::io::{self, Read};
 use std::time::{Duration, UNIX_EPOCH};
 
+use crate::indexes::{IndexArgs, describe_index};
 use crate::printable;
 use kvorum_base::wire::WireWrite;
 
@@ -34,6 +39,7 @@ pub(crate) struct Catalog {
     pub(crate) users: Vec<Vec<u8>>,
     /// The source texts of the function libraries.
     pub(crate) libraries: Vec<Vec<u8>>,
+    pub(crate) indexes: Vec<IndexArgs>,
 }
 
 /// A time as `restore --until` takes it.
@@ -52,6 +58,11 @@ pub(super) fn user_name(line: &[u8]) -> &[u8] {
 }
 
 impl Catalog {
+    /// The version of its encoding.
+    pub(super) fn version(&self) -> u8 {
+        if self.indexes.is_empty() { 1 } else { 2 }
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_varint(self.id);
@@ -62,10 +73,13 @@ impl Catalog {
         put_list(&mut out, &self.keyspaces, |out, words| put_strings(out, words));
         put_strings(&mut out, &self.users);
         put_strings(&mut out, &self.libraries);
+        if self.version() > 1 {
+            put_list(&mut out, &self.indexes, |out, args| put_strings(out, args));
+        }
         out
     }
 
-    pub(super) fn read<R: Read>(input: &mut BlockReader<R>) -> io::Result<Catalog> {
+    pub(super) fn read<R: Read>(input: &mut BlockReader<R>, version: u8) -> io::Result<Catalog> {
         let strings = |input: &mut BlockReader<R>| input.list(BlockReader::string);
         Ok(Catalog {
             id: input.number()?,
@@ -78,6 +92,10 @@ impl Catalog {
             keyspaces: input.list(strings)?,
             users: strings(input)?,
             libraries: strings(input)?,
+            indexes: match version {
+                1 => Vec::new(),
+                _ => input.list(strings)?.into_iter().filter(|args| !args.is_empty()).collect(),
+            },
         })
     }
 
@@ -94,6 +112,7 @@ impl Catalog {
         )];
         let keyspace = |words: &Vec<_>| format!("keyspace {}", printable(&words.join(&b' ')));
         lines.extend(self.keyspaces.iter().map(keyspace));
+        lines.extend(self.indexes.iter().map(|args| describe_index(&args[0])));
         let users: Vec<_> = self.users.iter().map(|line| user_name(line)).collect();
         lines.push(format!("users: {}", printable(&users.join(&b' '))));
         lines.extend(self.warnings.iter().map(|text| format!("warning: {}", printable(text))));

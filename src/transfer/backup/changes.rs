@@ -3,7 +3,7 @@
 //! ```text
 //! file      "KVCHANGE" │ version u32 │ id of the base u64 │ history u64 │ block …
 //! content   round …
-//! round     time │ 0, or 1 and a catalog │ key or deletion … │ 0 │ their number
+//! round     time │ 0, or a version and a catalog │ key or deletion … │ 0 │ their number
 //! deletion  1 │ 255 │ database │ name │ 0
 //! ```
 //!
@@ -98,7 +98,7 @@ impl<W: Write> ChangesWriter<W> {
         (catalog.id, catalog.time_ms) = (self.catalog.id, self.catalog.time_ms);
         let mut head = Vec::new();
         head.put_varint(catalog.time_ms);
-        head.put_u8((catalog != self.catalog).into());
+        head.put_u8(if catalog == self.catalog { 0 } else { catalog.version() });
         if catalog != self.catalog {
             head.extend(catalog.encode());
             self.catalog = catalog;
@@ -161,8 +161,8 @@ impl<R: Read> ChangesReader<R> {
         if time_ms <= self.catalog.time_ms {
             return Err(input.damaged("a round is out of order"));
         }
-        if input.byte()? != 0 {
-            self.catalog = Catalog::read(input)?;
+        if let version @ 1.. = input.byte()? {
+            self.catalog = Catalog::read(input, version)?;
         }
         self.catalog.time_ms = time_ms;
         Ok(true)

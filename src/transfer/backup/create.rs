@@ -143,7 +143,7 @@ pub(super) fn write_backup(
     out: impl Write,
     report: &mut TransferReport,
 ) -> io::Result<u64> {
-    let (mut writer, mut keys) = (BlockWriter::create(out)?, 0);
+    let (mut writer, mut keys) = (BlockWriter::create(out, catalog.version())?, 0);
     writer.write_content(&catalog.encode())?;
     while let Some((count, block)) = next_block()? {
         writer.write_compressed(&block)?;
@@ -197,6 +197,8 @@ pub(crate) fn catalog_of(
 ) -> Option<(Catalog, u64)> {
     let text = |name| map_field(started, name)?.as_bytes().map(Vec::from);
     let keyspaces = map_field(started, "keyspaces")?.as_items()?;
+    // The previous release has none.
+    let indexes = map_field(started, "indexes").and_then(RespValue::as_items).unwrap_or_default();
     let RespValue::Integer(keys) = *map_field(started, "keys")? else { return None };
     let catalog = Catalog {
         id: fastrand::u64(..),
@@ -209,6 +211,7 @@ pub(crate) fn catalog_of(
         keyspaces: keyspaces.iter().map(strings_of).collect::<Option<_>>()?,
         users,
         libraries,
+        indexes: indexes.iter().map(strings_of).collect::<Option<_>>()?,
     };
     Some((catalog, keys as u64))
 }

@@ -31,7 +31,7 @@ pub(super) fn read(file: &[u8], moment: Option<&Moment>) -> io::Result<(Catalog,
 /// A backup of replies to KV.BACKUP NEXT, with an empty catalog.
 pub fn file_of(blocks: &[(u64, Vec<u8>)]) -> Vec<u8> {
     let mut file = Vec::new();
-    let mut writer = BlockWriter::create(&mut file).unwrap();
+    let mut writer = BlockWriter::create(&mut file, 1).unwrap();
     writer.write_content(&Catalog::default().encode()).unwrap();
     blocks.iter().for_each(|(_, block)| writer.write_compressed(block).unwrap());
     writer.write_content(&end_record(blocks.iter().map(|(keys, _)| keys).sum())).unwrap();

@@ -37,7 +37,8 @@ impl GrowingBackup {
             ..Catalog::default()
         };
         let mut bytes = Vec::new();
-        let mut writer = BlockWriter::create(&mut bytes).expect("a vector takes any bytes");
+        let mut writer =
+            BlockWriter::create(&mut bytes, catalog.version()).expect("a vector takes any bytes");
         writer.write_content(&catalog.encode()).expect("a vector takes any bytes");
         (GrowingBackup { offset: writer.size, keys: 0, checksum: writer.checksum }, bytes)
     }

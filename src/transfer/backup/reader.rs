@@ -27,8 +27,8 @@ pub(crate) struct BackupReader<R> {
 
 impl<R: Read> BackupReader<R> {
     pub(super) fn open(input: R) -> io::Result<(Catalog, BackupReader<R>)> {
-        let mut input = BlockReader::open(input)?;
-        let catalog = Catalog::read(&mut input)?;
+        let (mut input, version) = BlockReader::open(input)?;
+        let catalog = Catalog::read(&mut input, version)?;
         Ok((catalog, BackupReader { is_changes: false, ..BackupReader::of_changes(input) }))
     }
 

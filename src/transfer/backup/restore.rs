@@ -1,7 +1,7 @@
 //! Checks a backup, or restores it into a cluster.
 //!
 //! ```text
-//!  empty? ─► layout, keyspaces ─► marker ─► functions, keys ─► users ─► the marker is removed
+//!  empty? ─► layout, keyspaces ─► marker ─► functions, keys ─► indexes ─► users ─► the marker is removed
 //! ```
 //!
 //! Invariants: every step can be repeated, so that the same command completes an interrupted one.
@@ -13,6 +13,7 @@ use std::io::{self, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::Requester;
+use crate::indexes::{create_index, describe_index};
 use crate::key_write::{WriteMode, delete_key};
 use crate::loader::KeyLoader;
 use crate::report::{TransferReport, counted};
@@ -250,6 +251,15 @@ impl<'a> Restore<'a> {
             report.remark("warning: the earlier restore with --overwrite is still unfinished");
             return Ok(());
         }
+        for args in catalog.indexes.iter().filter(|_| self.scope.is_whole()) {
+            let index = describe_index(&args[0]);
+            match create_index(self.target, args)? {
+                Ok(true) => report.remark(format!("{index} is being built")),
+                Ok(false) => report.remark(format!("{index} exists, and keeps its definition")),
+                Err(why) => report.add_unsupported(format!("{index}: {why}")),
+            }
+        }
+        report.check_supported()?;
         let users = if self.scope.is_whole() { &catalog.users[..] } else { &[] };
         self.finish(users, &marker, report)
     }

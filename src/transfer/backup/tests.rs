@@ -106,7 +106,7 @@ fn other_files_are_named() {
         (b"", "empty"),
         (b"REDIS0011", "kvorum import"),
         (b"\x1f\x8b", "gzip"),
-        (b"KVBACKUP\x02\0\0\0", "format 2"),
+        (b"KVBACKUP\x03\0\0\0", "format 3"),
     ];
     for (file, text) in files {
         assert!(read(file).expect_err("it is no backup").to_string().contains(text), "{text}");
@@ -157,7 +157,7 @@ fn fuzz_altered_content_is_read_or_rejected() {
     let content = content_of(GOLDEN);
     for_each_seed(|rng| {
         let mut file = Vec::new();
-        let mut writer = BlockWriter::create(&mut file).unwrap();
+        let mut writer = BlockWriter::create(&mut file, 1).unwrap();
         let content = altered(&content, rng);
         content.chunks(rng.usize(1..2_000)).for_each(|part| writer.write_content(part).unwrap());
         writer.finish().unwrap();

@@ -12,6 +12,7 @@
 mod marker;
 mod primary;
 mod set_aside;
+mod target_indexes;
 mod target_scan;
 mod writer;
 
@@ -40,6 +41,7 @@ use crate::{describe_key, now_ms};
 use marker::{ExportMarker, is_marker};
 use primary::{ExportItem, Primary, as_retry};
 use set_aside::{KeyFate, SetAside};
+use target_indexes::TargetIndexes;
 use target_scan::TargetScan;
 use writer::TargetWriter;
 
@@ -93,6 +95,7 @@ pub fn export_to_server(
         is_full,
         attempts,
         evictions,
+        indexes: TargetIndexes::default(),
     };
     let sink = (FollowerKind::Export, &mut export as &mut dyn FeedSink);
     let followed = Follower::new(cluster, sink, options.interval, stop, report).run();
@@ -132,6 +135,7 @@ struct ServerExport<'a> {
     attempts: u32,
     /// The target's count of evicted keys when the last base began, and how many it has evicted since.
     evictions: (u64, u64),
+    indexes: TargetIndexes,
 }
 
 impl ServerExport<'_> {
@@ -393,6 +397,7 @@ impl FeedSink for ServerExport<'_> {
         start: RoundStart,
         report: &mut TransferReport,
     ) -> io::Result<()> {
+        self.indexes.is_in_doubt = true;
         report.libraries = start.catalog.libraries.len() as u64;
         self.with_writer(|export, writer| {
             warn_of_clock(writer, &start, report);
@@ -435,6 +440,7 @@ impl FeedSink for ServerExport<'_> {
             let summary = export.write_keys((writer, feed), &start, atomic_size, report)?;
             export.flush(writer, Some(start.catalog.time_ms), report)?;
             (export.complete_ms, export.attempts) = (Some(start.catalog.time_ms), 0);
+            export.indexes.update(&mut writer.primaries, &start.catalog.indexes, report)?;
             Ok(RoundSummary { deleted: writer.take_deleted(), ..summary })
         })
     }

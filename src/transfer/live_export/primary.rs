@@ -175,7 +175,7 @@ impl Primary {
         }
     }
 
-    fn ask(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
+    pub(super) fn ask(&mut self, args: &[&[u8]]) -> io::Result<RespValue> {
         self.connection.send(args);
         self.receive()
     }

@@ -10,5 +10,6 @@ mod pipeline_runs;
 pub(crate) mod pipelines;
 pub(crate) mod pubsub;
 pub(crate) mod scripts;
+mod search;
 pub(crate) mod transactions;
 pub(crate) mod transcripts;

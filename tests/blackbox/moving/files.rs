@@ -109,23 +109,27 @@ fn damaged_file_fails_with_the_offset_and_unsupported_keys_are_named() {
 }
 
 #[test]
-fn auxiliary_data_of_a_module_stops_the_import_only_if_it_holds_something() {
+fn auxiliary_data_of_a_module_stops_the_import_only_if_it_holds_more_than_indexes() {
     const DICTIONARIES: &[u8] = b"\xf7\x81\xb1\xc7\x6d\xca\x97\xb4\xd0\x01";
     const INDEXES: &[u8] = b"\xf7\x81\x7e\xdf\xe2\x9d\xd7\xb1\xd0\x17";
+    let other = [b"\xf7\x81\x7f", &INDEXES[3..]].concat();
     let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
     let path = dir.path().join("file").to_str().unwrap().to_owned();
-    let write = |indexes: &[u8]| {
-        let before = [DICTIONARIES, b"\x02\x01\0", INDEXES, b"\x02\x01", indexes, b"\0"].concat();
+    let write = |module: &[u8], data: &[u8]| {
+        let before = [DICTIONARIES, b"\x02\x01\0", module, b"\x02\x01", data, b"\0"].concat();
         let after = [DICTIONARIES, b"\x02\x02\x02\0\0"].concat();
         let file = [b"REDIS0012", &before[..], b"\0\x01a\x011", &after, b"\xff", &[0; 8]];
         fs::write(&path, file.concat()).unwrap();
     };
-    for indexes in [&b"\x02\x01\x02\0"[..], b"\x02\0\x05\x03idx"] {
-        write(indexes);
-        let output = fail(&cluster, &["import", &path], &["module type ft_index0"]);
+    for data in [&b"\x02\x01\x02\0"[..], b"\x02\0\x05\x03idx"] {
+        write(&other, data);
+        let output = fail(&cluster, &["import", &path], &["module type f9_index0"]);
         assert!(!output.contains("scdtype00"), "{output}");
     }
-    write(b"\x02\0");
+    write(INDEXES, b"\x02\0\x05\x03idx");
+    assert!(succeed(&cluster, &["import", &path]).contains("search indexes are left out"));
+    cluster.client(1).run("FLUSHALL").unwrap();
+    write(&other, b"\x02\0");
     assert!(!succeed(&cluster, &["import", &path]).contains("module"));
     assert_eq!(key_count(&cluster), Value::Integer(1));
 }

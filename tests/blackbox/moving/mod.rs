@@ -11,6 +11,7 @@ mod files;
 mod follow;
 pub(crate) mod follower;
 mod importer;
+mod indexes;
 mod keyspaces;
 mod live_export;
 mod payloads;

@@ -10,6 +10,7 @@ use crate::request::Executor;
 use crate::request::scheduler::Scheduler;
 use kvorum_base::id::VnodeId;
 use kvorum_peer::message::forward::FwdStatus;
+use kvorum_raft::log::Term;
 use kvorum_runtime::task::spawn_blocking;
 use kvorum_storage::store::point_in_time::{BeginInstant, PointInTime};
 
@@ -30,6 +31,19 @@ impl Executor {
             begin(&leader.engine.store, &vnodes, batch.now)
         })
         .await?
+    }
+
+    /// Advances a group's time for a read that holds no lock. Returns the term, if this node leads.
+    pub(crate) async fn begin_long_read(&self, leader: &Scheduler) -> Option<Term> {
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        let term = leader.run_gated(&mut batch, false, |batch| term_of(batch));
+        self.commit_batch(&mut batch).await.ok().and(term?)
+    }
+
+    /// Whether this node has led the group since then, and all that it has stored is committed.
+    pub(crate) async fn confirm_long_read(&self, leader: Arc<Scheduler>, term: Term) -> bool {
+        self.read_confirmed(leader, |_, batch| term_of(batch)).await == Some(Some(term))
     }
 
     /// Runs `read`, and waits for the commit. `None` unless this node leads the group throughout.
@@ -57,4 +71,9 @@ impl Executor {
         done.ready().await;
         (collected.replies().first()?[..] == *CONFIRMED).then_some(result)
     }
+}
+
+/// The term in which a batch runs a group's command.
+fn term_of(batch: &Batch) -> Option<Term> {
+    Some(batch.held[batch.holding?].0.term)
 }

@@ -1,0 +1,278 @@
+//! `FT.*`: search indexes of hashes and JSON documents. The rationale is in `docs/internals/search.md`.
+//!
+//! ```text
+//!  FT.CREATE ─► catalog ─► indexer: an index per store ◄─ the names of changed keys
+//!                                        ▲
+//!  FT.SEARCH ─► query ─► each vnode's coordinator or leader, as a source ─► parts ─► reply
+//! ```
+//!
+//! Invariants: an index is derived from the keys, and only its definition is stored. A query answers
+//! for all covered vnodes, or fails. Without a definition, no write does any work for this module.
+
+pub mod catalog;
+mod change_queue;
+mod coverage;
+pub mod cursors;
+mod document_reader;
+mod indexer;
+mod message;
+mod peers;
+mod query;
+mod source;
+mod store_index;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+use kvorum_base::hash::Digest;
+use kvorum_base::time::UnixMs;
+use kvorum_coordinator::quorum::QuorumOverride;
+use kvorum_resp::decode::decode;
+use kvorum_resp::reply::{Protocol, Reply};
+use kvorum_resp::value::RespValue;
+use kvorum_ring::database::Database;
+use kvorum_runtime::host::cpu_count;
+use kvorum_runtime::lock::Mutex;
+use kvorum_runtime::task::spawn;
+use kvorum_runtime::time::Instant;
+use kvorum_value::view::KeyReader;
+
+use crate::request::Executor;
+use catalog::{CATALOG_KEY, Catalog, CatalogEntry};
+use cursors::Cursors;
+use indexer::Indexer;
+use store_index::StoreIndex;
+
+/// The kind of report as which the nodes send these requests.
+pub const REPORT_KIND: &[u8] = b"search";
+
+const INDEXES_MAX: usize = 256;
+
+/// While there are indexes, a node that has missed a change of the catalog learns of it this soon.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// So many queries run at once, or two for each processor. Some wait for the disk.
+const QUERIES_MIN: usize = 8;
+
+/// The most threads of one scan. More would only wait for the memory.
+const SCAN_THREADS_MAX: usize = 8;
+
+/// FT.DROPINDEX finds so many documents at once, and deletes them in groups of this size.
+const DROP_PAGE_KEYS: usize = 100_000;
+const DROP_BATCH_KEYS: usize = 512;
+
+/// What INFO shows of this node's indexes.
+#[derive(Clone, Copy, Debug)]
+pub struct SearchUsage {
+    /// The number of definitions.
+    pub indexes: usize,
+    /// How many of its stores' indexes have yet to read all keys.
+    pub building: usize,
+    /// How many indexes it has freed because they do not fit in `maxmemory`.
+    pub too_large: usize,
+    /// Bytes.
+    pub memory: usize,
+}
+
+/// The indexes of a node, and the commands that use them.
+pub struct SearchService {
+    executor: Arc<Executor>,
+    catalog: Catalog,
+    /// The digest of this node's copy of the catalog before the last periodic read, and its time.
+    last_refresh: Mutex<(Digest, Instant)>,
+    is_refreshing: AtomicBool,
+    /// Whether it has read the catalog since the start, and has begun those indexes.
+    has_refreshed: AtomicBool,
+    indexer: Arc<Indexer>,
+    cursors: Cursors,
+    /// Each running query has one.
+    turns: Arc<Semaphore>,
+    scan_threads: usize,
+}
+
+impl SearchService {
+    pub(super) fn new(executor: &Arc<Executor>) -> SearchService {
+        let processors = cpu_count();
+        SearchService {
+            executor: executor.clone(),
+            catalog: Catalog::default(),
+            last_refresh: Mutex::new((Digest::NONE, Instant::now())),
+            is_refreshing: AtomicBool::new(false),
+            has_refreshed: AtomicBool::new(false),
+            indexer: Arc::new(Indexer::new(executor)),
+            cursors: Cursors::default(),
+            turns: Arc::new(Semaphore::new(QUERIES_MIN.max(2 * processors))),
+            scan_threads: processors.min(SCAN_THREADS_MAX),
+        }
+    }
+
+    /// Leaves coordination to the peers until the indexes are built, if the catalog here has any.
+    /// Call before the first link.
+    pub(super) fn on_start(&self) {
+        let Executor { engine, cluster, .. } = &*self.executor;
+        let has_indexes = engine.store.read(cluster.vnode_of(&CATALOG_KEY), UnixMs(0), |keys| {
+            keys.access_info(&CATALOG_KEY).is_some()
+        });
+        let yields = has_indexes && cluster.peers().next().is_some();
+        cluster.is_building_indexes.store(yields, Ordering::Release);
+    }
+
+    fn poll_first_build(&self) {
+        let Executor { engine, cluster, replication, .. } = &*self.executor;
+        let is_built =
+            |index: &Arc<StoreIndex>| !index.is_of(&engine.store) || index.built_share() == 1.0;
+        if cluster.is_building_indexes.load(Ordering::Acquire)
+            && self.has_refreshed.load(Ordering::Acquire)
+            && self.indexer.all().iter().all(is_built)
+        {
+            cluster.is_building_indexes.store(false, Ordering::Release);
+            cluster.update_local_state(engine);
+            replication.broadcast_status(engine);
+        }
+    }
+
+    /// Call on every tick. `is_due` says that the costlier checks are.
+    pub(super) fn poll(self: &Arc<Self>, is_due: bool) {
+        if is_due && !self.executor.engine.is_loading() {
+            self.poll_catalog();
+            self.indexer.reconcile(&self.catalog);
+            self.indexer.keep_memory_limit();
+            self.indexer.all().iter().for_each(|index| index.retry_unreadable());
+            self.cursors.expire(&|name| self.catalog.get(name).is_some());
+        }
+        if self.catalog.is_any() {
+            self.indexer.wake();
+        }
+        self.poll_first_build();
+    }
+
+    /// Reads the catalog if this node's copy of it has changed, and now and then while it has entries.
+    /// Its coordinator then tells the nodes that have no copy.
+    fn poll_catalog(self: &Arc<Self>) {
+        let (cluster, locator) = (&self.executor.cluster, &self.executor.router.locator);
+        let (vnode, (seen, at)) = (cluster.vnode_of(&CATALOG_KEY), *self.last_refresh.lock());
+        let store = &locator.engine_of(vnode).store;
+        let digest =
+            store.read_unless_busy(vnode, UnixMs(0), || seen, |it| it.state_digest(&CATALOG_KEY));
+        let is_awaited = cluster.is_building_indexes.load(Ordering::Acquire)
+            && !self.has_refreshed.load(Ordering::Acquire);
+        let is_due = digest != seen
+            || is_awaited
+            || self.catalog.is_any() && at.elapsed() >= REFRESH_INTERVAL;
+        if !is_due || self.is_refreshing.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let (service, announces) =
+            (self.clone(), locator.leader_or_coordinator(vnode) == Some(cluster.id()));
+        spawn(async move {
+            if service.refresh().await.is_ok() {
+                *service.last_refresh.lock() = (digest, Instant::now());
+                if announces {
+                    service.announce().await;
+                }
+            }
+            service.is_refreshing.store(false, Ordering::Release);
+        });
+    }
+
+    async fn refresh(&self) -> Result<(), String> {
+        if self.executor.engine.is_loading() {
+            return Err(format!("TRYAGAIN {} is loading its log", self.executor.cluster.id()));
+        }
+        self.catalog.refresh(&self.executor).await?;
+        self.indexer.reconcile(&self.catalog);
+        self.has_refreshed.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Whether this node knows of an index.
+    #[inline]
+    pub fn has_indexes(&self) -> bool {
+        self.catalog.is_any()
+    }
+
+    /// The index with this name. Errors are reply lines, here and below.
+    pub async fn find(&self, name: &[u8]) -> Result<Option<Arc<CatalogEntry>>, String> {
+        if let Some(entry) = self.catalog.get(name) {
+            return Ok(Some(entry));
+        }
+        self.refresh().await.map(|()| self.catalog.get(name))
+    }
+
+    /// Reads the catalog again, and returns the names of all indexes.
+    pub async fn list(&self) -> Result<Vec<Vec<u8>>, String> {
+        self.refresh().await.map(|()| self.catalog.all().into_keys().collect())
+    }
+
+    /// Creates an index from the valid arguments of FT.CREATE. Returns `false` if its name is taken.
+    pub async fn create(&self, args: &[&[u8]]) -> Result<bool, String> {
+        self.check_releases()?;
+        if self.catalog.all().len() >= INDEXES_MAX && self.catalog.get(args[0]).is_none() {
+            return Err(format!(
+                "ERR a cluster has at most {INDEXES_MAX} indexes, nothing was done"
+            ));
+        }
+        self.spread(catalog::insert(&self.executor, args).await).await
+    }
+
+    /// Returns whether there was such an index.
+    pub async fn remove(&self, name: &[u8]) -> Result<bool, String> {
+        self.spread(catalog::remove(&self.executor, name).await).await
+    }
+
+    /// Removes all indexes, before a flush.
+    pub async fn remove_all(&self) -> Result<(), String> {
+        self.spread(catalog::remove_all(&self.executor).await).await.map(drop)
+    }
+
+    /// Has all linked nodes learn of a change of the catalog before its client does.
+    async fn spread(&self, changed: Result<bool, String>) -> Result<bool, String> {
+        if changed.is_ok() {
+            // After a failure, the next poll reads it.
+            let _ = tokio::join!(self.refresh(), self.announce());
+        }
+        changed
+    }
+
+    /// Deletes the keys that an index has now. Of those that are written meanwhile, some may stay.
+    pub async fn delete_documents(self: &Arc<Self>, entry: &CatalogEntry) -> Result<(), String> {
+        let name = entry.definition.as_ref().map_err(String::clone)?.name();
+        let (page, mut pages_left) = (DROP_PAGE_KEYS.to_string(), None);
+        let args = [b"ft.search", name, b"*", b"NOCONTENT", b"LIMIT", b"0", page.as_bytes()];
+        while pages_left != Some(0) {
+            let mut found = Reply::default();
+            self.query(entry, args.map(Vec::from).into(), &mut found).await?;
+            let found = decode(&found.bytes, Protocol::Resp2).ok().flatten();
+            let Some([RespValue::Integer(total), names @ ..]) =
+                found.as_ref().and_then(|it| it.0.as_items())
+            else {
+                return Err("ERR the documents of the index cannot be listed".into());
+            };
+            for names in names.chunks(DROP_BATCH_KEYS) {
+                let stored =
+                    |name| self.executor.cluster.key_placement().stored(Database::FIRST, name);
+                let keys = Vec::from_iter(names.iter().filter_map(RespValue::as_bytes).map(stored));
+                let commands = Vec::from_iter(keys.iter().map(|key| [b"del", &key[..]]));
+                let commands = Vec::from_iter(commands.iter().map(|command| &command[..]));
+                self.executor.run_internal(&commands, QuorumOverride::default()).await?;
+            }
+            // The oldest come first, so later writes cannot keep it going.
+            let pages = pages_left.unwrap_or((*total as usize).div_ceil(DROP_PAGE_KEYS));
+            pages_left = Some(pages.saturating_sub(1));
+        }
+        Ok(())
+    }
+
+    /// The state of this node's indexes.
+    pub fn usage(&self) -> SearchUsage {
+        SearchUsage {
+            indexes: self.catalog.all().len(),
+            building: self.indexer.all().iter().filter(|index| index.built_share() < 1.0).count(),
+            too_large: self.indexer.count_overflows(),
+            memory: self.executor.engine.indexes.used(),
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Runs a query on one store of this node, and answers only if that misses no acknowledged write.
+//!
+//! A coordinator's vnodes must be settled before and after. A leader confirms afterwards, in the
+//! term in which it began, that it still leads and that all it has seen is committed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvorum_base::id::VnodeId;
+use kvorum_base::time::UnixMs;
+use kvorum_runtime::task::spawn_blocking;
+use kvorum_runtime::thread::run_parallel;
+use kvorum_runtime::time::{Instant, sleep, timeout};
+use kvorum_search::document::StoredDocument;
+use kvorum_search::error::SearchError;
+use kvorum_search::scope::QueryScope;
+use kvorum_storage::store::Store;
+
+use super::SearchService;
+use super::message::{Answers, Delay};
+use super::query::{Query, TIMED_OUT};
+use super::store_index::StoreIndex;
+use crate::request::group::LinearGroup;
+
+/// A query does so many steps of its index's work itself, before it waits for the indexer.
+const CATCH_UP_STEPS_MAX: usize = 32;
+
+/// Then it looks so often, for so long. After that its client's node asks again.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// What a query sees of one index.
+struct IndexScope<'a> {
+    index: &'a StoreIndex,
+    vnodes: &'a [VnodeId],
+    deadline: Instant,
+    threads: usize,
+}
+
+impl QueryScope for IndexScope<'_> {
+    fn vnodes(&self) -> &[VnodeId] {
+        self.vnodes
+    }
+
+    fn load(&self, vnode: VnodeId, key: &[u8]) -> Result<Option<StoredDocument>, SearchError> {
+        self.index.load(vnode, key).map_err(|why| SearchError(unreadable(&why.to_string())))
+    }
+
+    fn check_deadline(&self) -> Result<(), SearchError> {
+        if Instant::now() < self.deadline { Ok(()) } else { Err(SearchError::new(TIMED_OUT)) }
+    }
+
+    fn threads(&self) -> usize {
+        self.threads
+    }
+
+    fn run_parallel(&self, count: usize, part: &(dyn Fn(usize) + Sync)) {
+        run_parallel(count, part);
+    }
+}
+
+fn unreadable(why: &str) -> String {
+    format!("TRYAGAIN a key of the index cannot be read: {why}")
+}
+
+impl SearchService {
+    /// Runs `query` on vnodes that are in no group. Errors are reply lines.
+    pub(super) async fn run_as_coordinator(
+        &self,
+        query: &Arc<Query>,
+        vnodes: Vec<VnodeId>,
+    ) -> Result<Answers, String> {
+        let (executor, routes) = (&self.executor, &self.executor.cluster.routes);
+        let is_whole = || {
+            !executor.engine.is_loading()
+                && routes.reachability(routes.me()).is_quorum_eligible()
+                && vnodes.iter().all(|&vnode| {
+                    routes.is_serving(vnode, routes.me()) && executor.cluster.is_settled(vnode)
+                })
+        };
+        if is_whole() {
+            let answers = self.run_on_store(query, &executor.engine.store, &vnodes).await?;
+            if is_whole() {
+                // Like any read, it shows no write that a crash could undo.
+                let mut batch = executor.batch();
+                executor.begin(&mut batch);
+                executor.engine.require_scan_commit(&mut batch, vnodes.iter().copied());
+                let committed = executor.commit_batch(&mut batch).await;
+                return committed.map(|()| answers).map_err(|why| format!("MISCONF {why}"));
+            }
+        }
+        let line = format!("TRYAGAIN {} is catching up with its peers", executor.cluster.id());
+        Ok(Answers::unavailable(vnodes, line))
+    }
+
+    /// The same for vnodes of `group`.
+    pub(super) async fn run_as_leader(
+        &self,
+        query: &Arc<Query>,
+        (group, vnodes): (&LinearGroup, Vec<VnodeId>),
+    ) -> Result<Answers, String> {
+        if let Some(leader) = group.serving_scheduler()
+            && let Some(term) = self.executor.begin_long_read(&leader).await
+        {
+            let answers = self.run_on_store(query, &leader.engine.store, &vnodes).await?;
+            if answers.parts.is_empty() || self.executor.confirm_long_read(leader, term).await {
+                return Ok(answers);
+            }
+        }
+        Ok(Answers::unavailable(vnodes, "TRYAGAIN a keyspace's leader is changing".into()))
+    }
+
+    async fn run_on_store(
+        &self,
+        query: &Arc<Query>,
+        store: &Arc<Store>,
+        vnodes: &[VnodeId],
+    ) -> Result<Answers, String> {
+        let find = || self.indexer.index_of((query.id, &query.definition), store, vnodes);
+        let mut found = find()?;
+        if found.is_none() {
+            self.indexer.reconcile(&self.catalog);
+            found = find()?;
+        }
+        let Some(index) = found else {
+            let line = "TRYAGAIN the index or its keyspaces are changing".into();
+            return Ok(Answers::unavailable(vnodes.to_vec(), line));
+        };
+        let (mark, began) = (index.mark(), Instant::now());
+        let mut may_catch_up = true;
+        // With the same mark, so that steady writers do not keep it waiting.
+        loop {
+            let answers =
+                self.run_if_current(query, (&index, vnodes), (mark, may_catch_up)).await?;
+            // It must not keep an index alive that has been freed.
+            let is_kept = || matches!(find(), Ok(Some(kept)) if Arc::ptr_eq(&kept, &index));
+            if answers.left.is_empty() || !is_kept() || began.elapsed() >= CATCH_UP_WAIT_MAX {
+                return Ok(answers);
+            }
+            may_catch_up = false;
+            self.indexer.wake();
+            sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn run_if_current(
+        &self,
+        query: &Arc<Query>,
+        (index, vnodes): (&Arc<StoreIndex>, &[VnodeId]),
+        (mark, may_catch_up): (u64, bool),
+    ) -> Result<Answers, String> {
+        let turn = timeout(query.timeout, self.turns.clone().acquire_owned())
+            .await
+            .map_err(|_| TIMED_OUT)?;
+        let index = index.clone();
+        let (query, vnodes, threads) = (query.clone(), vnodes.to_vec(), self.scan_threads);
+        let ran = spawn_blocking(move || {
+            let (_turn, steps) = (turn, if may_catch_up { CATCH_UP_STEPS_MAX } else { 0 });
+            if let Some(delay) = catch_up(&index, mark, steps)?
+                && !(query.reports_progress && index.built_share() < 1.0)
+            {
+                return Ok(Answers { left: vnodes, delay, ..Answers::default() });
+            }
+            let (built_share, locked) = (index.built_share(), index.index.read());
+            index.read_error(&vnodes).map_or(Ok(()), |why| Err(unreadable(&why)))?;
+            let deadline = Instant::after(query.timeout);
+            let scope = IndexScope { index: &index, vnodes: &vnodes, deadline, threads };
+            let part = query.request.run(&locked, &scope).map_err(|why| why.0)?;
+            Ok(Answers { parts: vec![part], built_share, ..Answers::default() })
+        });
+        ran.await.map_err(|why| format!("ERR the query has failed: {why}"))?
+    }
+}
+
+/// Does up to `steps` of an index's work. Returns why it is not current yet, if it is not.
+fn catch_up(index: &StoreIndex, mark: u64, steps: usize) -> Result<Option<Delay>, String> {
+    index.check_clock();
+    let now = index.now();
+    // Keys may expire all the time, so the indexer alone may never have reached the present.
+    let steps = if index.is_current(mark, UnixMs(0)) { CATCH_UP_STEPS_MAX } else { steps };
+    for _ in (0..steps).take_while(|_| !index.is_current(mark, now)) {
+        index.step().map_err(|why| unreadable(&why.to_string()))?;
+    }
+    let line = match index.built_share() {
+        _ if index.is_current(mark, now) => return Ok(None),
+        1.0 => "TRYAGAIN the index is behind the writes".into(),
+        share => format!("TRYAGAIN the index is being built: {:.0} % done", 100.0 * share),
+    };
+    Ok(Some(Delay { is_building: true, line }))
+}

@@ -1,0 +1,293 @@
+//! Searches while nodes fail: one that succeeds has every document that was acknowledged before it,
+//! and each replica's index equals its keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use super::backups::{call, connect};
+use crate::platform::{PREVIOUS_RELEASE_ON, thread};
+use crate::simulation::seeds::simulate;
+use crate::support::admin::{
+    await_change, await_keyspaces_active, coordinator, create_keyspace, launch_joiner,
+};
+use crate::support::client::{Client, Value, text};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+
+const WITHIN: Duration = Duration::from_secs(120);
+const CREATE: &str = "FT.CREATE docs PREFIX 1 doc: SCHEMA kind TAG n NUMERIC";
+
+/// Repeats a command until it succeeds.
+fn run(cluster: &Cluster, node: usize, words: &str) -> Value {
+    until(words, WITHIN, || call(&mut connect(cluster, node), words))
+}
+
+fn start(options: Options) -> Cluster {
+    let cluster = Cluster::with(options.args("--uncertain-closes no --vnodes 8"));
+    cluster.await_settled();
+    run(&cluster, 1, "DEL none");
+    assert_eq!(run(&cluster, 1, CREATE), Value::ok());
+    cluster
+}
+
+/// The keys that a query finds, each of which must be counted once.
+fn search(client: &mut Client, query: &str) -> Result<BTreeSet<String>, String> {
+    let reply = call(client, &format!("FT.SEARCH docs {query} NOCONTENT LIMIT 0 100000"))?;
+    let Value::Array(items) = reply else { panic!("{reply:?}") };
+    let keys = BTreeSet::from_iter(items[1..].iter().map(text));
+    assert_eq!((&items[0], keys.len()), (&Value::Integer(keys.len() as i64), items.len() - 1));
+    Ok(keys)
+}
+
+/// The keys of each kind, by the index or else by a scan.
+fn kinds(client: &mut Client, by_index: bool) -> Result<BTreeMap<String, String>, String> {
+    let mut all = BTreeMap::new();
+    if by_index {
+        for kind in ["a", "b", "log"] {
+            let keys = search(client, &format!("@kind:{{{kind}}}"))?;
+            all.extend(keys.into_iter().map(|key| (key, kind.to_owned())));
+        }
+        return Ok(all);
+    }
+    let Value::Array(keys) = call(client, "KEYS doc:*")? else { panic!("no array") };
+    for key in keys.iter().map(text) {
+        match call(client, &format!("HGET {key} kind")) {
+            Ok(Value::Bulk(kind)) => _ = all.insert(key, String::from_utf8(kind).unwrap()),
+            Err(why) if !why.starts_with("WRONGTYPE") => return Err(why),
+            _ => {}
+        }
+    }
+    Ok(all)
+}
+
+/// Compares the index with a scan, between two scans that agree.
+fn assert_index_equals_keys(cluster: &Cluster, node: usize) -> usize {
+    let (indexed, stored) = until("the keys are at rest", WITHIN, || {
+        let client = &mut connect(cluster, node);
+        let (before, indexed) = (kinds(client, false)?, kinds(client, true)?);
+        if kinds(client, false)? == before { Ok((indexed, before)) } else { Err("changed".into()) }
+    });
+    assert_eq!(indexed, stored, "through n{node}");
+    stored.len()
+}
+
+/// Changes keys in each way that an index must notice. A command may fail.
+fn change_keys(cluster: &Cluster, node: usize, count: usize) {
+    let client = &mut connect(cluster, node);
+    for _ in 0..count {
+        let [key, other] = [(); 2].map(|()| format!("doc:{{{}}}", fastrand::u8(..20)));
+        let (kind, ttl_ms) = (["a", "b"][fastrand::usize(..2)], fastrand::u32(1..300));
+        let words = match fastrand::u8(..12) {
+            0 => format!("DEL {key}"),
+            1 => format!("PEXPIRE {key} {ttl_ms}"),
+            2 => format!("HPEXPIRE {key} {ttl_ms} FIELDS 1 kind"),
+            3 => format!("PERSIST {key}"),
+            4 => format!("SET {key} string PX {ttl_ms}"),
+            5 => format!("HDEL {key} kind"),
+            6 => format!("COPY {other} {key} REPLACE"),
+            _ => format!("HSET {key} kind {kind} n {ttl_ms}"),
+        };
+        let _ = call(client, &words);
+    }
+}
+
+/// Writes documents through `nodes` while `fault` runs, and searches for those that are acknowledged.
+fn search_during(cluster: &mut Cluster, nodes: [usize; 2], fault: impl FnOnce(&mut Cluster)) {
+    let (run, addresses) = (fastrand::u32(..), nodes.map(|node| cluster.address(node)));
+    let (acknowledged, searches, is_done) = <(AtomicUsize, AtomicUsize, AtomicBool)>::default();
+    let any_client = || Client::connect_within(addresses[fastrand::usize(..2)], WITHIN).unwrap();
+    let await_progress = || {
+        let wanted = [&acknowledged, &searches].map(|count| count.load(Relaxed) + 5);
+        until("writes and searches succeed", WITHIN, || {
+            let counts = [&acknowledged, &searches].map(|count| count.load(Relaxed));
+            let is_met = counts.iter().zip(wanted).all(|(count, wanted)| *count >= wanted);
+            if is_met { Ok(()) } else { Err(format!("{counts:?} of {wanted:?}")) }
+        });
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Relaxed) {
+                let words = format!("HSET doc:{run}:{} kind log", acknowledged.load(Relaxed));
+                acknowledged.fetch_add(call(&mut any_client(), &words).is_ok().into(), Relaxed);
+                thread::sleep(Duration::from_millis(fastrand::u64(..60)));
+            }
+        });
+        scope.spawn(|| {
+            while !is_done.load(Relaxed) {
+                let count = acknowledged.load(Relaxed);
+                if let Ok(keys) = search(&mut any_client(), "@kind:{log}") {
+                    let missed = (0..count).find(|nth| !keys.contains(&format!("doc:{run}:{nth}")));
+                    assert_eq!(missed, None, "of {count}");
+                    searches.fetch_add(1, Relaxed);
+                }
+                thread::sleep(Duration::from_millis(fastrand::u64(..60)));
+            }
+        });
+        await_progress();
+        fault(cluster);
+        thread::sleep(Duration::from_secs(3));
+        await_progress();
+        is_done.store(true, Relaxed);
+    });
+}
+
+/// Each node fails in turn, so each has to answer from the index that it has kept as a replica.
+fn check_searches_while_nodes_fail(options: Options) {
+    let cluster = &mut start(options);
+    for victim in [1, 2, 3] {
+        let others = [victim % 3 + 1, (victim + 1) % 3 + 1];
+        let fault = fastrand::u8(..3);
+        search_during(cluster, others, |cluster| match fault {
+            0 => cluster.kill(victim),
+            1 => _ = cluster.terminate(victim),
+            _ => cluster.partition(&[victim], &others),
+        });
+        change_keys(cluster, others[0], 60);
+        assert_index_equals_keys(cluster, others[1]);
+        search_during(cluster, others, |cluster| match fault {
+            0 | 1 => cluster.restart(victim),
+            _ => cluster.heal(),
+        });
+        cluster.await_settled();
+        change_keys(cluster, victim, 60);
+        assert_index_equals_keys(cluster, victim);
+    }
+}
+
+#[test]
+fn searches_of_one_coordinator_are_complete_while_nodes_fail() {
+    simulate(|| check_searches_while_nodes_fail(Options::new(3, 3, 1, 2).together()));
+}
+
+#[test]
+fn searches_of_many_coordinators_are_complete_while_nodes_fail() {
+    simulate(|| check_searches_while_nodes_fail(Options::new(3, 3, 2, 2)));
+}
+
+#[test]
+fn searches_at_level_linear_are_complete_while_nodes_fail() {
+    simulate(|| {
+        check_searches_while_nodes_fail(Options::new(3, 3, 2, 2).together().args("--level linear"))
+    });
+}
+
+#[test]
+fn searches_of_shards_are_complete_while_nodes_fail() {
+    simulate(|| check_searches_while_nodes_fail(Options::new(3, 3, 2, 2).args("--level linear")));
+}
+
+#[test]
+fn searches_are_complete_while_vnodes_move_to_a_new_node() {
+    simulate(|| {
+        let cluster = &mut start(Options::new(3, 2, 1, 2).joiners(1));
+        change_keys(cluster, 1, 100);
+        search_during(cluster, [1, 2], |cluster| {
+            let new = launch_joiner(cluster, 1);
+            cluster.await_node(new);
+            await_change(cluster, new, &mut 0);
+        });
+        assert_index_equals_keys(cluster, 4);
+    });
+}
+
+#[test]
+fn index_covers_keyspaces_that_are_created_after_it() {
+    simulate(|| {
+        let cluster = &start(Options::new(3, 3, 2, 2).together());
+        create_keyspace(cluster, 1, "doc:linear: LEVEL linear");
+        create_keyspace(cluster, 1, "doc:single: N 1");
+        await_keyspaces_active(cluster, &[1, 2, 3], 3);
+        for key in ["doc:linear:1", "doc:single:1", "doc:single:2", "doc:1", "other:1"] {
+            run(cluster, 2, &format!("HSET {key} kind a"));
+        }
+        [1, 2, 3]
+            .into_iter()
+            .for_each(|node| assert_eq!(assert_index_equals_keys(cluster, node), 4));
+    });
+}
+
+#[test]
+fn restarted_node_coordinates_again_only_with_its_index_built() {
+    simulate(|| {
+        let cluster = &mut start(Options::new(3, 3, 1, 2).together());
+        change_keys(cluster, 1, 60);
+        let first = coordinator(&mut cluster.client(2), "doc:1");
+        cluster.terminate(first);
+        cluster.restart(first);
+        let client = &mut cluster.client(first);
+        until("it coordinates again", WITHIN, || match coordinator(client, "doc:1") {
+            node if node == first => Ok(()),
+            node => Err(format!("n{node}")),
+        });
+        let fields = ["search_number_of_indexes", "search_indexes_building"];
+        assert_eq!(fields.map(|field| client.info("modules", field).unwrap()), ["1", "0"]);
+    });
+}
+
+#[test]
+fn search_fails_while_an_only_replica_is_down() {
+    simulate(|| {
+        let cluster = &mut start(Options::new(3, 1, 1, 1));
+        (0..40).for_each(|nth| _ = run(cluster, 1, &format!("HSET doc:{nth} kind a")));
+        cluster.kill(3);
+        let why = search(&mut connect(cluster, 1), "*").unwrap_err();
+        assert!(why.starts_with("CLUSTERDOWN"), "{why}");
+        cluster.restart(3);
+        assert_eq!(assert_index_equals_keys(cluster, 1), 40);
+    });
+}
+
+#[test]
+fn flush_drops_the_indexes_but_empties_them_in_a_transaction() {
+    simulate(|| {
+        let cluster = &mut start(Options::new(3, 3, 1, 2).together());
+        change_keys(cluster, 1, 60);
+        assert_index_equals_keys(cluster, 2);
+        let client = &mut connect(cluster, 2);
+        for words in ["MULTI", "FLUSHALL", "HSET doc:new kind b", "EXEC"] {
+            call(client, words).unwrap();
+        }
+        cluster.kill(1);
+        assert_eq!(assert_index_equals_keys(cluster, 3), 1);
+        run(cluster, 3, "FLUSHALL");
+        cluster.restart(1);
+        until("the returned node forgets the index", WITHIN, || {
+            match search(&mut connect(cluster, 1), "*") {
+                Err(why) if why == "docs: no such index" => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    });
+}
+
+#[test]
+fn keys_that_a_wrong_clock_has_hidden_return_to_the_index() {
+    simulate(|| {
+        let cluster = &start(Options::new(1, 1, 1, 1));
+        run(cluster, 1, "HSET doc:1 kind a");
+        run(cluster, 1, "EXPIRE doc:1 3600");
+        for offset_s in [7_200, 0] {
+            cluster.set_clock_offset_s(1, offset_s);
+            thread::sleep(Duration::from_secs(2));
+            assert_index_equals_keys(cluster, 1);
+        }
+    });
+}
+
+#[test]
+fn index_needs_this_release_on_every_linked_member() {
+    simulate(|| {
+        PREVIOUS_RELEASE_ON.set(vec![3]);
+        let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 8"));
+        cluster.await_settled();
+        let why = call(&mut connect(cluster, 1), CREATE).unwrap_err();
+        assert_eq!(why, "ERR n3 runs a release without search; upgrade it");
+        cluster.terminate(3);
+        cluster.set_previous_release(3, false);
+        cluster.restart(3);
+        run(cluster, 1, CREATE);
+        change_keys(cluster, 2, 60);
+        assert_index_equals_keys(cluster, 3);
+    });
+}
