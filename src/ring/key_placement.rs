@@ -134,6 +134,11 @@ impl KeyPlacement {
         }
     }
 
+    /// Whether a prefix is closed for a move. Other nodes may already store its keys in the new ring.
+    pub fn has_closed_prefix(&self) -> bool {
+        self.prefixes.iter().any(|placement| placement.is_closed)
+    }
+
     /// The rings that may have keys with these prefixes, each once.
     pub fn rings_within(&self, prefixes: &[Vec<u8>]) -> BTreeSet<Ring> {
         let inner = self.prefixes.iter().map(|placement| &placement.prefix);

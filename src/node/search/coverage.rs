@@ -36,6 +36,11 @@ impl Coverage {
         self.placement == cluster.key_placement().restricted_to(self.definition.prefixes())
     }
 
+    /// Whether some of its keys are moving to another ring, so that its vnodes may not be all.
+    pub(super) fn is_moving(&self) -> bool {
+        self.placement.has_closed_prefix()
+    }
+
     /// The stored name of a covered key.
     pub(super) fn stored(&self, name: &[u8]) -> StoredKey {
         self.placement.stored(Database::FIRST, name)

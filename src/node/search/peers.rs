@@ -54,6 +54,11 @@ impl SearchService {
             Ok(Some((RespValue::Simple(line), _))) => {
                 Err(PeerFailure::Error(String::from_utf8_lossy(&line).into_owned()))
             }
+            Ok(Some((RespValue::Error(line), _))) if line.starts_with(b"ERR ") => {
+                Err(PeerFailure::Error(format!(
+                    "ERR the result of {node} is too large to be passed on"
+                )))
+            }
             _ => Err(PeerFailure::Silent),
         }
     }

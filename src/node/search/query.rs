@@ -134,8 +134,8 @@ impl SearchService {
         loop {
             let vnodes = std::mem::take(&mut answers.left);
             answers.merge(self.gather(query, vnodes, HOPS).await?);
-            if !coverage.is_current(&self.executor.cluster) {
-                return Err("TRYAGAIN the keyspaces of the index have changed".into());
+            if coverage.is_moving() || !coverage.is_current(&self.executor.cluster) {
+                return Err("TRYAGAIN the keyspaces of the index are changing".into());
             } else if answers.left.is_empty() {
                 return Ok(answers);
             }

@@ -188,7 +188,14 @@ impl StoreIndex {
         let keys = &backlog.keys[first..];
         let documents = Vec::from_iter(keys.iter().map(|key| self.read(&store, key, now)));
         let mut index = self.index.write();
-        keys.iter().zip(documents).for_each(|((_, key), it)| index.set(name_of(key), it));
+        for (key, document) in keys.iter().zip(documents) {
+            // Under the index's lock, so that a search finds either the document or the error.
+            match &document {
+                Ok(_) => self.unreadable.lock().remove(key),
+                Err(why) => self.unreadable.lock().insert(key.clone(), why.to_string()),
+            };
+            index.set(name_of(&key.1), document.ok().flatten());
+        }
         backlog.keys.truncate(first);
         let next_due =
             index.next_due().into_iter().chain(self.hidden.lock().first().map(|it| it.0));
@@ -248,21 +255,19 @@ impl StoreIndex {
     }
 
     /// What the index is to have for a key.
-    fn read(&self, store: &Store, key: &VnodeKey, now: UnixMs) -> Option<ParsedDocument> {
-        let wanted = (&*self.coverage.definition, HashFields::Indexed);
-        let state = match read_key(store, (key.0, &key.1), wanted, now) {
-            Ok(state) => state,
-            Err(why) => {
-                self.unreadable.lock().insert(key.clone(), why.to_string());
-                return None;
-            }
-        };
-        self.unreadable.lock().remove(key);
+    fn read(
+        &self,
+        store: &Store,
+        key: &VnodeKey,
+        now: UnixMs,
+    ) -> io::Result<Option<ParsedDocument>> {
+        let definition = &*self.coverage.definition;
+        let state = read_key(store, (key.0, &key.1), (definition, HashFields::Indexed), now)?;
         if state.has_expired_part {
             self.expired_ms.fetch_max(now.0, Ordering::AcqRel);
         }
         self.hidden.lock().extend(state.uncovered_at.map(|at| (at, key.clone())));
-        ParsedDocument::new(&self.coverage.definition, &state.document?)
+        Ok(state.document.and_then(|document| ParsedDocument::new(definition, &document)))
     }
 
     /// The bytes that it had after its last step.

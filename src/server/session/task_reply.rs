@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_node::common::Submitted;
-use kvorum_node::common::reply_queue::ReplyBytes;
+use kvorum_node::common::reply_queue::{ReplyBytes, ReplyQueue};
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 use kvorum_runtime::task::spawn;
@@ -16,18 +16,39 @@ use super::flow_control::ExpectedReply;
 use super::script_fetch::are_flush_modes;
 use crate::Server;
 
+const FAILED: &[u8] = b"-ERR the command has failed; see the node's log\r\n";
+
 /// Set to the error reply if the indexes could not be dropped for a connection's next flush.
 pub(super) type IndexDrop = Arc<OnceLock<String>>;
+
+/// A reserved reply. It is filled when dropped, so that a panic leaves no client waiting.
+struct ReplySlot {
+    replies: Arc<ReplyQueue>,
+    position: u64,
+    reply: Option<Reply>,
+}
+
+impl ReplySlot {
+    fn set(&mut self, reply: Reply) {
+        self.reply = Some(reply);
+    }
+}
+
+impl Drop for ReplySlot {
+    fn drop(&mut self) {
+        let reply = self.reply.as_ref().map_or(FAILED, |reply| &reply.bytes[..]);
+        if self.replies.fill(self.position, ReplyBytes::from(reply)) {
+            self.replies.wake();
+        }
+    }
+}
 
 impl Session {
     /// Has `answer` produce the next reply. The connection runs nothing else until then.
     pub(crate) fn reply_from_task(&mut self, answer: impl Future<Output = Reply> + Send + 'static) {
         let (replies, position) = (self.replies.clone(), self.replies.reserve());
-        spawn(async move {
-            if replies.fill(position, ReplyBytes::from(&answer.await.bytes[..])) {
-                replies.wake();
-            }
-        });
+        let mut slot = ReplySlot { replies, position, reply: None };
+        spawn(async move { slot.set(answer.await) });
         self.track_pending(Submitted::Pending, ExpectedReply::Read);
         self.is_awaiting_task = true;
     }
