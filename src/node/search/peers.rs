@@ -56,7 +56,8 @@ impl SearchService {
             }
             Ok(Some((RespValue::Error(line), _))) if line.starts_with(b"ERR ") => {
                 Err(PeerFailure::Error(format!(
-                    "ERR the result of {node} is too large to be passed on"
+                    "ERR {node} cannot send its part: {}",
+                    line[4..].escape_ascii()
                 )))
             }
             _ => Err(PeerFailure::Silent),
