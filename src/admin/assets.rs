@@ -28,6 +28,7 @@ const ASSETS: &[(&str, &str, &str)] = assets! {
     "overview.js": SCRIPT,
     "ring.js": SCRIPT,
     "scan.js": SCRIPT,
+    "search.js": SCRIPT,
     "tree.js": SCRIPT,
     "trends.js": SCRIPT,
 };

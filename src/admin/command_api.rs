@@ -33,6 +33,9 @@ use super::response::{HttpResponse, with_body, with_line};
 
 /// The commands that may be run, by their first words. None changes data or settings.
 const ALLOWED: &[&[&str]] = &[
+    &["FT._LIST"],
+    &["FT.INFO"],
+    &["FT.SEARCH"],
     &["GETRANGE"],
     &["HLEN"],
     &["JSON.DEBUG", "MEMORY"],

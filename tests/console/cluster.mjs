@@ -23,8 +23,10 @@ async function freePorts(count) {
   return ports;
 }
 
+/** An argument is a string or a Buffer. */
 function encode(args) {
-  return `*${args.length}\r\n${args.map((arg) => `$${Buffer.byteLength(arg)}\r\n${arg}\r\n`).join("")}`;
+  const parts = args.flatMap((arg) => [`$${Buffer.byteLength(arg)}\r\n`, arg, "\r\n"]);
+  return Buffer.concat([`*${args.length}\r\n`, ...parts].map((part) => Buffer.from(part)));
 }
 
 /** Nodes are numbered from 1. One beyond the founders joins when it is started. */
@@ -69,7 +71,7 @@ export class Cluster {
   /** Runs commands on a node, and returns the text of all replies. */
   async send(id, ...commands) {
     const socket = connect(this.portsOf(id)[0], "127.0.0.1");
-    socket.write([...commands, ["QUIT"]].map(encode).join(""));
+    socket.write(Buffer.concat([...commands, ["QUIT"]].map(encode)));
     return (await socket.toArray()).join("");
   }
 

@@ -439,6 +439,106 @@ test("a document folds, and shows a path that JSON.GET takes", async (t) => {
   assert.deepEqual(problems, []);
 });
 
+test("indexes are listed, and a query shows its matches as text, a page at a time", async (t) => {
+  const { cluster, page, problems } = await openSingle(t, "#key?name=k&db=3");
+  await shows(page, "#key-details", "does not exist");
+  await page.getByRole("link", { name: "Search" }).click();
+  await shows(page, "#indexes", "There is no index");
+  assert.ok(await page.locator("#query").isHidden());
+
+  const schema = "SCHEMA title TEXT price NUMERIC".split(" ");
+  const item = (at) => ["HSET", `item:${at}`, "title", `lamp ${at}`, "price", `${at}`];
+  const [binary, long] = [Buffer.from([0, 255, 65]), `a${"é".repeat(500)}`];
+  await cluster.send(
+    1,
+    ["FT.CREATE", "items", "PREFIX", "1", "item:", ...schema],
+    ["FT.CREATE", MARKUP, ..."ON JSON PREFIX 1 order: SCHEMA $.city AS city TAG".split(" ")],
+    ...Array.from({ length: 23 }, (_, at) => item(at)),
+    ["HSET", `item:${MARKUP}`, "title", "chair", MARKUP, MARKUP, "raw", binary, "long", long],
+    ["HSET", "item:invalid", "price", "much"],
+    ["JSON.SET", "order:1", "$", '{"city":"Tromsø"}'],
+  );
+  const row = "#indexes tr:has-text('item:*')";
+  for (const text of ["title TEXT, price NUMERIC", /^241 failure$/, /^[\d.]+ k?B$/, "ready"]) {
+    await shows(page, row, text);
+  }
+  const search = async (query, text) => {
+    await page.getByLabel("Query").fill(query);
+    await page.getByRole("button", { name: "Search" }).click();
+    await shows(page, "#matches", text);
+  };
+  await page.locator("#query-index").selectOption("items");
+  await search("lamp", "23 matches");
+  const keys = [];
+  for (const number of [1, 2, 3]) {
+    if (number > 1) await page.getByRole("link", { name: "Next" }).click();
+    await shows(page, "#matches", `Page ${number} of 3`);
+    keys.push(...(await page.locator("#matches .sibling a").allTextContents()));
+  }
+  assert.deepEqual(keys.sort(), Array.from({ length: 23 }, (_, at) => `item:${at}`).sort());
+  assert.equal(await page.getByRole("link", { name: "Next" }).count(), 0);
+  await search("sofa", "No document matches");
+  await search("@price:[1", /Syntax error at offset \d+/);
+  await search("chair | @price:[1 2]", "3 matches");
+  for (const text of [MARKUP, "\\x00\\xffA", /^aé+…$/]) await shows(page, "#matches dd", text);
+  assert.equal(await page.locator("main script, main img").count(), 0);
+  await photograph(page, "search");
+
+  await page.locator("#indexes").getByRole("link", { name: MARKUP }).click();
+  await shows(page, "#matches", "1 match");
+  await search("@city:{Tromsø}", '{"city":"Tromsø"}');
+  await page.getByRole("link", { name: "order:1" }).click();
+  await shows(page, "#key-details h1", "order:1");
+  await page.goBack();
+  await shows(page, "#matches", "Tromsø");
+
+  // A real build of so few documents is over too soon to be seen.
+  await page.route("**/api/commands", (route) => {
+    const { commands } = route.request().postDataJSON();
+    if (commands[1]?.[0] !== "FT.INFO") return route.fallback();
+    const value = { index_definition: { prefixes: [] }, attributes: [], indexing: 1 };
+    return route.fulfill({
+      json: commands.map(() => ({ value: { ...value, percent_indexed: 0.426 } })),
+    });
+  });
+  await shows(page, "#indexes", "building, 42 %");
+  await page.unrouteAll({ behavior: "ignoreErrors" });
+  assert.deepEqual(problems, []);
+});
+
+test("a user can search only those indexes whose keys it may read", async (t) => {
+  const cluster = await Cluster.start(1, ["--requirepass=word"]);
+  t.after(() => cluster.stop());
+  await until("the users are created", async () => {
+    const replies = await cluster.send(
+      1,
+      ["AUTH", "word"],
+      ["ACL", "SETUSER", "shop", "on", ">word", "~shop:*", "+@all"],
+      ["ACL", "SETUSER", "plain", "on", ">word", "~*", "+@all", "-@search"],
+    );
+    return replies === "+OK\r\n".repeat(4);
+  });
+  const fill = (name) => [
+    ["FT.CREATE", name, "PREFIX", "1", `${name}:`, "SCHEMA", "note", "TEXT"],
+    ["HSET", `${name}:1`, "note", "private"],
+  ];
+  await cluster.send(1, ["AUTH", "word"], ...fill("shop"), ...fill("payroll"));
+  for (const [user, offered] of [
+    ["shop", ["shop"]],
+    ["plain", []],
+  ]) {
+    const { page, problems } = await open(t, cluster.url(1));
+    await page.goto(`${cluster.url(1)}#search?index=payroll`);
+    await page.getByLabel("User").fill(user);
+    await page.getByLabel("Password").fill("word");
+    await page.getByRole("button", { name: "Log in" }).click();
+    for (const id of ["#indexes", "#matches"]) await shows(page, id, "Not permitted");
+    assert.deepEqual(await page.locator("#query option").allTextContents(), offered);
+    assert.doesNotMatch(await page.locator("#search").textContent(), /private|payroll:|NOPERM/);
+    assert.deepEqual(problems, []);
+  }
+});
+
 test("errors are named, and maxmemory does not change what Memory measures", async (t) => {
   const { cluster, page, problems } = await openSingle(t, "");
   const legend = (title) => chartOf(page, title).locator(".legend").textContent();

@@ -11,10 +11,11 @@ import { recordPast, recordStats } from "./history.js";
 import { keyAddress, showKey } from "./key.js";
 import { showOverview } from "./overview.js";
 import { KeyScan } from "./scan.js";
+import { refreshIndexes, showSearch, submitSearch } from "./search.js";
 import { growTree, showTree } from "./tree.js";
 import { offerPeriods } from "./trends.js";
 
-const VIEWS = ["overview", "data", "key"];
+const VIEWS = ["overview", "data", "key", "search"];
 const TOPOLOGY_COMMANDS = [["KV.STATUS"], ["KV.RING"], ["KV.KEYSPACE", "LIST"]];
 
 /** @type {import("./api.js").Cluster} */
@@ -70,7 +71,9 @@ function searchKeys() {
 /** @type {() => void} */
 function openView() {
   render();
-  if (phase !== "live" || currentView() !== "key") return;
+  if (phase !== "live") return;
+  if (currentView() === "search") showSearch();
+  if (currentView() !== "key") return;
   if (!hasSearched) searchKeys();
   showKey();
 }
@@ -142,6 +145,10 @@ byId("lookup").addEventListener("submit", (event) => {
   if (location.hash === address) showKey();
   else location.hash = address;
 });
+byId("query").addEventListener("submit", (event) => {
+  event.preventDefault();
+  submitSearch();
+});
 byId("list").addEventListener("click", () => {
   location.hash = "#key";
   searchKeys();
@@ -159,3 +166,4 @@ poll(700, () => phase === "live", refreshProblems);
 poll(1000, () => phase === "live", refreshStats);
 poll(2000, () => isShown("overview"), refreshEvents);
 poll(4000, () => isShown("data"), refreshActivity);
+poll(2000, () => isShown("search"), refreshIndexes);
