@@ -66,8 +66,8 @@ is_matrix_ok=true are_examples_ok=true
 case ${1-} in
   --install) exit ;;
   --redis)
-    echo "clients: JSON is left out, since redis-server has no such module"
-    export CLIENTS_WITHOUT_JSON=1
+    echo "clients: JSON and search are left out, since redis-server has no such modules"
+    export CLIENTS_WITHOUT_MODULES=1
     start_redis plain; plain=127.0.0.1:$STARTED
     start_redis_cluster; cluster=127.0.0.1:${REDIS_PORTS[0]} ;;
   '')

@@ -90,6 +90,61 @@ async function documents(json) {
   return 13;
 }
 
+/** @type {(client: import("redis").RedisClientType) => Promise<number>} */
+async function search(client) {
+  const { ft } = client;
+  const [items, orders] = ["nr-items", "nr-orders"];
+  const point = (x) => Buffer.from(Float32Array.of(x, 0).buffer);
+  const schema = {
+    title: "TEXT",
+    colour: "TAG",
+    price: { type: "NUMERIC", SORTABLE: true },
+    place: { type: "VECTOR", ALGORITHM: "HNSW", TYPE: "FLOAT32", DIM: 2, DISTANCE_METRIC: "L2" },
+  };
+  assert.equal(await ft.create(items, schema, { PREFIX: "nr-item:" }), "OK");
+  // Without a hash tag, the documents are in many slots.
+  for (let i = 0; i < 20; i++) {
+    const item = { title: `reading lamp ${i}`, colour: ["red", "blue"][i % 2], price: i };
+    await client.hSet(`nr-item:${i}`, { ...item, place: point(i) });
+  }
+  assert([...(await ft._list())].includes(items));
+  assert.equal(Number((await ft.info(items)).num_docs), 20);
+
+  const page = await ft.search(items, "lamps @colour:{red} @price:[4 +inf]", {
+    SORTBY: { BY: "price", DIRECTION: "DESC" },
+    RETURN: "price",
+    LIMIT: { from: 1, size: 2 },
+  });
+  const pairs = ({ documents }, field) => documents.map(({ id, value }) => [id, value[field]]);
+  assert.equal(page.total, 8);
+  assert.deepEqual(pairs(page, "price"), [["nr-item:16", "16"], ["nr-item:14", "14"]]);
+  const nearest = await ft.search(items, "@colour:{blue}=>[KNN 2 @place $to AS distance]", {
+    PARAMS: { to: point(7.5) },
+    SORTBY: "distance",
+    RETURN: "distance",
+  });
+  assert.deepEqual(pairs(nearest, "distance"), [["nr-item:7", "0.25"], ["nr-item:9", "2.25"]]);
+  const sum = { type: "SUM", property: "@price", AS: "sum" };
+  const { results } = await ft.aggregate(items, "*", {
+    STEPS: [
+      { type: "GROUPBY", properties: "@colour", REDUCE: sum },
+      { type: "SORTBY", BY: "@sum" },
+    ],
+  });
+  assert.deepEqual(results.map((row) => [row.colour, row.sum]), [["red", "90"], ["blue", "100"]]);
+  assert.deepEqual([...(await ft.tagVals(items, "colour"))].sort(), ["blue", "red"]);
+
+  await client.json.set("nr-order:1", "$", { name: "Zoë", tags: ["gift", "paid"] });
+  const tags = { "$.tags[*]": { type: "TAG", AS: "tag" } };
+  assert.equal(await ft.create(orders, tags, { ON: "JSON", PREFIX: "nr-order:" }), "OK");
+  assert.deepEqual(pairs(await ft.search(orders, "@tag:{paid}"), "name"), [["nr-order:1", "Zoë"]]);
+  assert.equal(await ft.dropIndex(orders), "OK");
+  assert.equal(await client.del("nr-order:1"), 1);
+  assert.equal(await ft.dropIndex(items, { DD: true }), "OK");
+  assert.equal(await client.exists("nr-item:7"), 0);
+  return 34;
+}
+
 async function nodeRedis() {
   const { createClient, createCluster } = require("redis");
   const url = `redis://${host}:${port}`;
@@ -123,7 +178,9 @@ async function nodeRedis() {
     assert(dels.every((reply) => reply === 1));
   }
   assert.equal(await client.del(Object.keys(tagged)), 2);
-  if (!process.env.CLIENTS_WITHOUT_JSON) count += await documents(client.json);
+  if (!process.env.CLIENTS_WITHOUT_MODULES) {
+    count += (await documents(client.json)) + (await search(client));
+  }
   await client.close();
   return count + 2;
 }

@@ -3,9 +3,15 @@
 import json
 import os
 import pathlib
+import struct
 import sys
 
 import redis
+from redis.commands.search import reducers
+from redis.commands.search.aggregation import AggregateRequest
+from redis.commands.search.field import NumericField, TagField, TextField, VectorField
+from redis.commands.search.index_definition import IndexDefinition, IndexType
+from redis.commands.search.query import Query
 
 TAGS = ["{a}", "{b}", "{c}", "{d}", "{e}", "{f}", "{g}", "{h}"]
 
@@ -113,14 +119,51 @@ def documents(client: redis.Redis | redis.RedisCluster) -> int:
     return 13
 
 
+def search(client: redis.Redis | redis.RedisCluster) -> int:
+    items, orders = client.ft("py-items"), client.ft("py-orders")
+    vector = VectorField("place", "HNSW", {"TYPE": "FLOAT32", "DIM": 2, "DISTANCE_METRIC": "L2"})
+    fields = [TextField("title"), TagField("colour"), NumericField("price", sortable=True), vector]
+    items.create_index(fields, definition=IndexDefinition(prefix=["py-item:"]))
+    # Without a hash tag, the documents are in many slots.
+    for i in range(20):
+        item = {"title": f"reading lamp {i}", "colour": ["red", "blue"][i % 2], "price": i}
+        client.hset(f"py-item:{i}", mapping={**item, "place": struct.pack("<2f", i, 0)})
+    assert int(items.info()["num_docs"]) == 20
+
+    query = Query("lamps @colour:{red} @price:[4 +inf]").sort_by("price", asc=False)
+    found = items.search(query.return_fields("price").paging(1, 2))
+    assert found.total == 8
+    page = [(doc.id, doc.price) for doc in found.docs]
+    assert page == [("py-item:16", "16"), ("py-item:14", "14")]
+    query = Query("@colour:{blue}=>[KNN 2 @place $to AS distance]").sort_by("distance")
+    found = items.search(query.return_fields("distance"), {"to": struct.pack("<2f", 7.5, 0)})
+    nearest = [(doc.id, float(doc.distance)) for doc in found.docs]
+    assert nearest == [("py-item:7", 0.25), ("py-item:9", 2.25)]
+    sums = AggregateRequest("*").group_by("@colour", reducers.sum("@price").alias("sum"))
+    rows = meaning(items.aggregate(sums.sort_by("@sum")).rows)
+    assert rows == [["colour", "red", "sum", "90"], ["colour", "blue", "sum", "100"]]
+    assert sorted(meaning(items.tagvals("colour"))) == ["blue", "red"]
+
+    client.json().set("py-order:1", "$", {"name": "Zoë", "tags": ["gift", "paid"]})
+    definition = IndexDefinition(prefix=["py-order:"], index_type=IndexType.JSON)
+    orders.create_index([TagField("$.tags[*]", as_name="tag")], definition=definition)
+    [order] = orders.search("@tag:{paid}").docs
+    assert json.loads(order.json)["name"] == "Zoë"
+    orders.dropindex()
+    assert client.delete("py-order:1") == 1
+    items.dropindex(delete_documents=True)
+    assert client.exists("py-item:7") == 0
+    return 33
+
+
 def main():
     kind, address = sys.argv[1:]
     host, port = address.rsplit(":", 1)
     library = redis.RedisCluster if kind == "cluster" else redis.Redis
     client = library(host=host, port=int(port))
     count = play(client, kind) + own_methods(client, kind)
-    if "CLIENTS_WITHOUT_JSON" not in os.environ:
-        count += documents(client)
+    if "CLIENTS_WITHOUT_MODULES" not in os.environ:
+        count += documents(client) + search(client)
     client.close()
     print(f"client redis-py {redis.__version__} {kind} ok ({count} commands)")
 
