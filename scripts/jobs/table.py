@@ -6,6 +6,7 @@ from dataclasses import dataclass
 MESSAGES = "subscribe"
 STREAMS = "xadd"
 GROUPS = "xreadgroup"
+SEARCH = "ft.search"
 
 
 @dataclass(frozen=True)
@@ -52,6 +53,13 @@ JOBS = (
     Job("rq", "python/rq_job.py", needs=(STREAMS,)),
     Job("celery", "python/celery_broker.py", needs=(MESSAGES,), endures=True),
     Job("celery-results", "python/celery_results.py", needs=(MESSAGES,)),
+    Job(
+        "langgraph",
+        "python/langgraph_job.py",
+        requirements="langgraph.txt",
+        needs=(SEARCH,),
+        endures=True,
+    ),
     Job("redis-exporter", "python/exporter.py", "prometheus-redis-exporter"),
     Job("redlock", "node/redlock.mjs", endures=True),
     Job("node-limits", "node/limits.mjs"),
