@@ -229,6 +229,17 @@ impl BackupHistory {
         }
         self.check_past(until_ms, moment.time_ms())?;
         until_ms.map_or_else(|| self.check_one_history(base), |_| Ok(()))?;
+        // It may be of the empty cluster that was started for this restore.
+        if let Some(followed) = self.bases.iter().rfind(|it| it.history.is_some())
+            && base.history.is_none()
+            && until_ms.is_none()
+        {
+            let changes = followed.changes_path();
+            warnings.push(format!(
+                "the newest is a single backup; name {} for the last round",
+                changes.display()
+            ));
+        }
         self.problems.iter().for_each(|why| warnings.push(format!("passed over {why}")));
         let shortfall_ms = until_ms.unwrap_or(0).min(now_ms()).saturating_sub(moment.time_ms());
         if shortfall_ms > TOLERANCE_MS {

@@ -86,6 +86,7 @@ pub struct Follower<'a> {
     run: u32,
     /// `None` ends after the first round.
     interval: Option<Duration>,
+    pause_max: Duration,
     stop: &'a StopRequest,
     /// The sink has every write that was acknowledged before this.
     synced_at: Option<Instant>,
@@ -104,7 +105,19 @@ impl<'a> Follower<'a> {
     ) -> Follower<'a> {
         let run = fastrand::u32(..);
         let (synced_at, named, warnings) = Default::default();
-        Follower { cluster, sink, report, kind, run, interval, stop, synced_at, named, warnings }
+        Follower {
+            cluster,
+            sink,
+            report,
+            kind,
+            run,
+            interval,
+            pause_max: PAUSE_MAX,
+            stop,
+            synced_at,
+            named,
+            warnings,
+        }
     }
 
     /// Follows until a round that began after the request to stop is stored.
@@ -141,6 +154,7 @@ impl<'a> Follower<'a> {
     fn shorten_interval(&mut self) {
         if let Some(interval) = self.interval.as_mut().filter(|it| **it > SHORTENED_INTERVAL_MIN) {
             *interval = (*interval / OVERFLOW_DIVISOR).max(SHORTENED_INTERVAL_MIN);
+            self.pause_max = self.pause_max.min(*interval);
             self.report.notice(&format!("a round now begins every {interval:.1?}"));
         }
     }
@@ -172,7 +186,8 @@ impl<'a> Follower<'a> {
                 self.stop.set_possible(false);
                 return Ok(Some(reason));
             }
-            let pause = interval.saturating_sub(took).max((PAUSE_FACTOR * took).min(PAUSE_MAX));
+            let pause =
+                interval.saturating_sub(took).max((PAUSE_FACTOR * took).min(self.pause_max));
             let resume_at = Instant::after(pause);
             while Instant::now() < resume_at && !self.stop.is_requested() {
                 sleep(POLL_INTERVAL);

@@ -199,3 +199,14 @@ fn changes_of_a_base_that_was_not_completed_are_no_damage_and_are_removed() {
     Follower::start(&cluster, &["backup", dir]).stop(STOPPED);
     assert!(!leftover.exists());
 }
+
+#[test]
+fn restore_of_a_single_backup_names_the_rounds_that_it_passes_over() {
+    let (cluster, temp) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let dir = temp.path().to_str().unwrap();
+    Follower::start(&cluster, &["backup", dir]).stop(STOPPED);
+    succeed(&cluster, &["backup", dir]);
+    let (output, changes) =
+        (succeed(&cluster, &["restore", dir]), files_in(temp.path(), "changes"));
+    assert!(output.contains(changes[0].to_str().unwrap()), "{output}");
+}
