@@ -4,8 +4,8 @@
 //!
 //! | scorer | a term | the sum is divided by |
 //! |---|---|---|
-//! | TFIDF | `f ⌊log2(1 + N/n)⌋` | the document's top frequency, and the spread of the words |
-//! | BM25 | `f ⌊log2(1 + N/n)⌋ / (f + 0.6 + 0.6 average length)` | the spread of the words |
+//! | TFIDF | `f ⌊log2(1 + (N + 1)/n)⌋` | the document's top frequency, and the spread of the words |
+//! | BM25 | `f ⌊log2(1 + (N + 1)/n)⌋ / (f + 0.6 + 0.6 average length)` | the spread of the words |
 //! | BM25STD | Okapi BM25 with `k1` = 1.2 and `b` = 0.75 | |
 
 use smallvec::SmallVec;
@@ -148,7 +148,7 @@ impl DocumentScorer<'_> {
             Scorer::Bm25Std => {
                 (((all - documents) as f64 + 0.5) / (documents as f64 + 0.5)).ln_1p()
             }
-            _ => (1 + all / documents.max(1)).ilog2().into(),
+            _ => (1 + (all + 1) / documents.max(1)).ilog2().into(),
         };
         rarity * self.saturate(frequency, text)
     }
