@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn requests_and_blocks_have_their_layout() {
         let begin = BackupRequest::Begin { id: 9, vnodes: vec![VnodeId(300)], allows_stale: true };
-        let cases: [(_, &[u8]); 15] = [
+        let cases: [(_, &[u8]); 16] = [
             (BackupRequest::Drain(vec![NodeId(2), NodeId(3)]), b"\0\0\0\x02\x03"),
             (begin, b"\x01\x09\x01\xac\x02"),
             (BackupRequest::Read { id: 9 }, b"\x02\x09\0"),

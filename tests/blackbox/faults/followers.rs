@@ -98,7 +98,13 @@ impl Witnesses {
             (self.restored.client_addresses()[0].1, path_in(self.dir.path(), "backups"));
         self.restored.request(1, "FLUSHALL")?;
         run_tool(copy.port(), &["restore", &backups, "--prefix", ""])?;
-        run_tool(port, &["import", &format!("redis://{copy}"), "--verify"])
+        match run_tool(port, &["import", &format!("redis://{copy}"), "--verify"]) {
+            // A restore with a prefix brings back no functions.
+            Err(why) if why.contains(" 1 difference found\n  the function libraries differ") => {
+                Ok(())
+            }
+            verified => verified,
+        }
     }
 
     fn check_export(&self, port: u16) -> Result<u64, String> {
