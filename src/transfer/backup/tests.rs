@@ -28,7 +28,7 @@ fn read(file: &[u8]) -> std::io::Result<(Catalog, Keys)> {
 
 fn content_of(file: &[u8]) -> Vec<u8> {
     let mut content = Vec::new();
-    BlockReader::open(file).unwrap().read_to_end(&mut content).unwrap();
+    BlockReader::open(file).unwrap().0.read_to_end(&mut content).unwrap();
     content
 }
 
