@@ -16,10 +16,11 @@
 //!  │ holders of the upgrade: v × u16 │ has taken its final step u8 │ outsiders: v × u16
 //!  │ directory is gone u8 │ has a busy script u8 │ is at maxclients u8 │ v × client setting s
 //!  │ seconds since the last round of a backup + 1 v │ the same of an export v
+//!  │ freed search indexes v
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
-//! ignored, so that a later release can append fields. 0.3.0 sends none of the last nine lines.
+//! ignored, so that a later release can append fields. 0.3.0 sends none of the last ten lines.
 
 use std::collections::BTreeSet;
 
@@ -119,6 +120,8 @@ pub struct HealthReport {
     pub client_settings: Vec<String>,
     /// The age in seconds of the last round of `backup --follow`, and of `export --follow`.
     pub round_ages_s: [Option<u64>; 2],
+    /// The search indexes that it has freed because they do not fit in `maxmemory`.
+    pub freed_indexes: u64,
     /// The systemd unit that runs it.
     pub systemd_unit: Option<String>,
 }
@@ -222,6 +225,7 @@ impl HealthReport {
         }
         put_texts(&self.client_settings, &mut out);
         self.round_ages_s.iter().for_each(|age| out.put_varint(age.map_or(0, |age| age + 1)));
+        out.put_varint(self.freed_indexes);
         out
     }
 
@@ -281,6 +285,7 @@ impl HealthReport {
                 true => [None; 2],
                 false => [at.varint()?.checked_sub(1), at.varint()?.checked_sub(1)],
             },
+            freed_indexes: if at.is_empty() { 0 } else { at.varint()? },
         })
     }
 }
@@ -396,6 +401,7 @@ mod tests {
             has_damage_in_use: true,
             scrub_age_hours: Some(0),
             round_ages_s: [Some(0), None],
+            freed_indexes: 2,
             is_low_on_space: true,
             log_bytes: 9,
             page_file_bytes: 8,

@@ -335,6 +335,14 @@ impl NodeHealth<'_> {
             let summary = format!("The hints on {node} are near `hints-max`.");
             warn(NearLimit, summary, "Bring back or replace the missing members.");
         }
+        if report.freed_indexes > 0 {
+            let count = report.freed_indexes;
+            let summary =
+                format!("Search indexes that do not fit in maxmemory of {node}: {count}.");
+            let advice =
+                "Their searches answer -OOM. Raise the limit, drop an index, or delete keys.";
+            warn(ProblemKind::LimitReached, summary, advice);
+        }
         if member.is_clock_skewed {
             warn(Clock, format!("The clock of {node} is off."), "Synchronize its time.");
         }

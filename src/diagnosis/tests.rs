@@ -215,6 +215,13 @@ fn maxdisk_is_raised_on_the_replica_that_has_reached_it() {
 }
 
 #[test]
+fn index_that_was_freed_for_lack_of_memory_is_reported() {
+    let mut facts = three();
+    report(&mut facts, 2).freed_indexes = 1;
+    assert_eq!(kinds(&facts), [ProblemKind::LimitReached]);
+}
+
+#[test]
 fn member_without_a_report_is_not_taken_for_healthy() {
     let mut facts = three();
     facts.members[0].report = None;

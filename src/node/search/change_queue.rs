@@ -19,6 +19,8 @@ pub(super) struct ChangeSet {
     /// The vnodes that were emptied. Their later keys are among the names.
     pub(super) cleared: BTreeSet<VnodeId>,
     pub(super) names: BTreeMap<VnodeId, BTreeSet<Vec<u8>>>,
+    /// How many names there are, and their bytes.
+    count: usize,
     size: usize,
 }
 
@@ -55,17 +57,24 @@ impl ChangeQueue {
         is_cleared: bool,
         names: impl Iterator<Item = Vec<u8>>,
     ) {
-        let ChangeSet { cleared, names: all, size } = &mut *self.changes.lock();
+        let ChangeSet { cleared, names: all, count, size } = &mut *self.changes.lock();
         cleared.extend(is_cleared.then_some(vnode));
         let known = all.entry(vnode).or_default();
         for name in names {
             let name_size = name.len() + NAME_OVERHEAD;
-            *size += if known.insert(name) { name_size } else { 0 };
+            if known.insert(name) {
+                (*count, *size) = (*count + 1, *size + name_size);
+            }
         }
         self.mark.fetch_add(1, Ordering::Release);
     }
 
-    /// The bytes of the waiting names.
+    /// The number of waiting names.
+    pub(super) fn count(&self) -> usize {
+        self.changes.lock().count
+    }
+
+    /// Their bytes.
     pub(super) fn memory(&self) -> usize {
         self.changes.lock().size
     }

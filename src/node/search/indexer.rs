@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use kvorum_base::id::VnodeId;
 use kvorum_runtime::lock::Mutex;
@@ -167,6 +168,11 @@ impl Indexer {
 
     pub(super) fn all(&self) -> Vec<Arc<StoreIndex>> {
         self.indexes.lock().values().flat_map(|it| it.by_store.iter().cloned()).collect()
+    }
+
+    /// About how long it needs for the changes so far.
+    pub(super) fn pending_work(&self) -> Duration {
+        self.all().iter().map(|index| index.pending_work()).sum()
     }
 
     /// How many indexes have been freed for lack of memory.

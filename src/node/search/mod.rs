@@ -22,7 +22,7 @@ mod source;
 mod store_index;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -37,13 +37,14 @@ use kvorum_ring::database::Database;
 use kvorum_runtime::host::cpu_count;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::spawn;
-use kvorum_runtime::time::Instant;
+use kvorum_runtime::time::{Instant, sleep};
 use kvorum_value::view::KeyReader;
 
 use crate::request::Executor;
 use catalog::{CATALOG_KEY, Catalog, CatalogEntry};
 use cursors::Cursors;
 use indexer::Indexer;
+pub use query::QuerySource;
 use store_index::StoreIndex;
 
 /// The kind of report as which the nodes send these requests.
@@ -53,6 +54,11 @@ const INDEXES_MAX: usize = 256;
 
 /// While there are indexes, a node that has missed a change of the catalog learns of it this soon.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Writers wait while the indexes have more work than this, but no longer for one batch.
+const PENDING_WORK_MAX: Duration = Duration::from_secs(1);
+const WRITE_DELAY_MAX: Duration = Duration::from_millis(100);
+const WRITE_DELAY_STEP: Duration = Duration::from_millis(5);
 
 /// So many queries run at once, or two for each processor. Some wait for the disk.
 const QUERIES_MIN: usize = 8;
@@ -75,6 +81,8 @@ pub struct SearchUsage {
     pub too_large: usize,
     /// Bytes.
     pub memory: usize,
+    /// How often a connection that had written has waited for them.
+    pub write_delays: u64,
 }
 
 /// The indexes of a node, and the commands that use them.
@@ -87,6 +95,9 @@ pub struct SearchService {
     /// Whether it has read the catalog since the start, and has begun those indexes.
     has_refreshed: AtomicBool,
     indexer: Arc<Indexer>,
+    /// Whether the indexer had too much work at the last tick.
+    is_behind: AtomicBool,
+    write_delays: AtomicU64,
     cursors: Cursors,
     /// Each running query has one.
     turns: Arc<Semaphore>,
@@ -103,6 +114,8 @@ impl SearchService {
             is_refreshing: AtomicBool::new(false),
             has_refreshed: AtomicBool::new(false),
             indexer: Arc::new(Indexer::new(executor)),
+            is_behind: AtomicBool::new(false),
+            write_delays: AtomicU64::new(0),
             cursors: Cursors::default(),
             turns: Arc::new(Semaphore::new(QUERIES_MIN.max(2 * processors))),
             scan_threads: processors.min(SCAN_THREADS_MAX),
@@ -146,7 +159,24 @@ impl SearchService {
         if self.catalog.is_any() {
             self.indexer.wake();
         }
+        let is_behind = self.catalog.is_any() && self.indexer.pending_work() > PENDING_WORK_MAX;
+        self.is_behind.store(is_behind, Ordering::Relaxed);
         self.poll_first_build();
+    }
+
+    /// Whether a connection that has written must call [`Self::delay_writer`].
+    #[inline]
+    pub fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Relaxed)
+    }
+
+    /// Gives the indexes time to catch up, so that steady writers do not make searches fail.
+    pub async fn delay_writer(&self) {
+        self.write_delays.fetch_add(1, Ordering::Relaxed);
+        let deadline = Instant::after(WRITE_DELAY_MAX);
+        while self.is_behind() && Instant::now() < deadline {
+            sleep(WRITE_DELAY_STEP).await;
+        }
     }
 
     /// Reads the catalog if this node's copy of it has changed, and now and then while it has entries.
@@ -244,7 +274,8 @@ impl SearchService {
         let args = [b"ft.search", name, b"*", b"NOCONTENT", b"LIMIT", b"0", page.as_bytes()];
         while pages_left != Some(0) {
             let mut found = Reply::default();
-            self.query(entry, args.map(Vec::from).into(), &mut found).await?;
+            let args = args.map(Vec::from).into();
+            self.query(entry, (args, QuerySource::Coordinators), &mut found).await?;
             let found = decode(&found.bytes, Protocol::Resp2).ok().flatten();
             let Some([RespValue::Integer(total), names @ ..]) =
                 found.as_ref().and_then(|it| it.0.as_items())
@@ -273,6 +304,7 @@ impl SearchService {
             building: self.indexer.all().iter().filter(|index| index.built_share() < 1.0).count(),
             too_large: self.indexer.count_overflows(),
             memory: self.executor.engine.indexes.used(),
+            write_delays: self.write_delays.load(Ordering::Relaxed),
         }
     }
 }

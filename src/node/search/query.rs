@@ -45,12 +45,22 @@ const HOPS: u8 = 2;
 pub(super) const INLINE_ROWS_MAX: usize = 256;
 const INLINE_SIZE_MAX: usize = 64 << 10;
 
+/// Which replicas a client's query may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QuerySource {
+    /// Those that have every acknowledged write.
+    Coordinators,
+    /// This node's, where it has a settled one outside the groups, as after READONLY.
+    OwnReplicas,
+}
+
 /// A command that reads an index.
 pub(super) struct Query {
     pub(super) id: DefinitionId,
     pub(super) definition: Arc<IndexDefinition>,
     pub(super) request: IndexRequest,
     args: Vec<Vec<u8>>,
+    source: QuerySource,
     /// FT.INFO does not wait for an index to be built.
     pub(super) reports_progress: bool,
     /// For each source, and for the reply. Waiting for an index to be built does not count.
@@ -76,6 +86,7 @@ impl Query {
             definition,
             request,
             args,
+            source: QuerySource::Coordinators,
         })
     }
 }
@@ -102,10 +113,10 @@ impl SearchService {
     pub async fn query(
         self: &Arc<Self>,
         entry: &CatalogEntry,
-        args: Vec<Vec<u8>>,
+        (args, source): (Vec<Vec<u8>>, QuerySource),
         out: &mut Reply,
     ) -> Result<(), String> {
-        let query = Arc::new(Query::parse(entry, args)?);
+        let query = Arc::new(Query { source, ..Query::parse(entry, args)? });
         let Answers { parts, built_share, .. } = self.gather_all(&query).await?;
         let (name, deadline) = (query.definition.name(), Instant::after(query.timeout));
         let context = ReplyContext {
@@ -158,7 +169,7 @@ impl SearchService {
         vnodes: Vec<VnodeId>,
         hops: u8,
     ) -> Result<Answers, String> {
-        let (mut sources, mut answers) = self.plan(vnodes, hops);
+        let (mut sources, mut answers) = self.plan(query, vnodes, hops);
         let last = sources.pop();
         let tasks = Vec::from_iter(sources.into_iter().map(|source| {
             let (service, query) = (self.clone(), query.clone());
@@ -174,12 +185,21 @@ impl SearchService {
     }
 
     /// The sources with their vnodes, and the vnodes that have none.
-    fn plan(&self, vnodes: Vec<VnodeId>, hops: u8) -> (Vec<(Source, Vec<VnodeId>)>, Answers) {
+    fn plan(
+        &self,
+        query: &Query,
+        vnodes: Vec<VnodeId>,
+        hops: u8,
+    ) -> (Vec<(Source, Vec<VnodeId>)>, Answers) {
         let (cluster, locator) = (&self.executor.cluster, &self.executor.router.locator);
         let (mut by_node, mut unserved) = (BTreeMap::<NodeId, Vec<VnodeId>>::new(), Vec::new());
         for vnode in vnodes {
-            let node =
-                (vnode.0 < cluster.routes.vnodes()).then(|| locator.leader_or_coordinator(vnode));
+            let node = (vnode.0 < cluster.routes.vnodes()).then(|| {
+                let is_own = query.source == QuerySource::OwnReplicas
+                    && !self.executor.groups.contains(vnode)
+                    && self.is_whole(&[vnode]);
+                if is_own { Some(cluster.id()) } else { locator.leader_or_coordinator(vnode) }
+            });
             match node.flatten().filter(|&node| hops > 0 || node == cluster.id()) {
                 Some(node) => by_node.entry(node).or_default().push(vnode),
                 None => unserved.push(vnode),

@@ -64,23 +64,26 @@ fn unreadable(why: &str) -> String {
 }
 
 impl SearchService {
-    /// Runs `query` on vnodes that are in no group. Errors are reply lines.
+    /// Whether this node's replicas of `vnodes`, which are in no group, have missed no write.
+    pub(super) fn is_whole(&self, vnodes: &[VnodeId]) -> bool {
+        let (executor, routes) = (&self.executor, &self.executor.cluster.routes);
+        !executor.engine.is_loading()
+            && routes.reachability(routes.me()).is_quorum_eligible()
+            && vnodes.iter().all(|&vnode| {
+                routes.is_serving(vnode, routes.me()) && executor.cluster.is_settled(vnode)
+            })
+    }
+
+    /// Runs `query` on such vnodes. Errors are reply lines.
     pub(super) async fn run_as_coordinator(
         &self,
         query: &Arc<Query>,
         vnodes: Vec<VnodeId>,
     ) -> Result<Answers, String> {
-        let (executor, routes) = (&self.executor, &self.executor.cluster.routes);
-        let is_whole = || {
-            !executor.engine.is_loading()
-                && routes.reachability(routes.me()).is_quorum_eligible()
-                && vnodes.iter().all(|&vnode| {
-                    routes.is_serving(vnode, routes.me()) && executor.cluster.is_settled(vnode)
-                })
-        };
-        if is_whole() {
+        let executor = &self.executor;
+        if self.is_whole(&vnodes) {
             let answers = self.run_on_store(query, &executor.engine.store, &vnodes).await?;
-            if is_whole() {
+            if self.is_whole(&vnodes) {
                 // Like any read, it shows no write that a crash could undo.
                 let mut batch = executor.batch();
                 executor.begin(&mut batch);

@@ -14,11 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_ring::database::name_of;
 use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::time::Instant;
 use kvorum_search::document::StoredDocument;
 use kvorum_search::index::{ParsedDocument, SearchIndex};
 use kvorum_storage::store::Store;
@@ -72,6 +74,9 @@ pub(super) struct StoreIndex {
     scanned: AtomicUsize,
     built: AtomicUsize,
     applied: AtomicU64,
+    /// The length of the backlog, and a moving average of the time for one of its keys.
+    backlog_keys: AtomicUsize,
+    key_time_ns: AtomicU64,
     /// When the index has the first document to read again, or the first of `hidden` is due.
     next_due_ms: AtomicU64,
     /// Keys with a value that a TTL may uncover.
@@ -105,6 +110,8 @@ impl StoreIndex {
             scanned: AtomicUsize::default(),
             built: AtomicUsize::default(),
             applied: AtomicU64::default(),
+            backlog_keys: AtomicUsize::default(),
+            key_time_ns: AtomicU64::default(),
             hidden: Mutex::default(),
             expired_ms: AtomicU64::default(),
             unreadable: Mutex::default(),
@@ -141,6 +148,12 @@ impl StoreIndex {
 
     pub(super) fn has_work(&self) -> bool {
         self.store.strong_count() > 0 && !self.is_current(self.mark(), self.now())
+    }
+
+    /// About how long it needs for the changes so far. The rest of a scan does not count.
+    pub(super) fn pending_work(&self) -> Duration {
+        let keys = self.backlog_keys.load(Ordering::Relaxed) + self.changes.count();
+        Duration::from_nanos(self.key_time_ns.load(Ordering::Relaxed).saturating_mul(keys as u64))
     }
 
     /// Scans again if the time has gone back, so that keys which had expired are visible. A group's
@@ -185,9 +198,10 @@ impl StoreIndex {
             (self.store.upgrade().ok_or_else(closed)?, &mut *self.backlog.lock());
         let refilled = if backlog.keys.is_empty() { self.refill(&store, backlog) } else { Ok(()) };
         let (first, now) = (backlog.keys.len().saturating_sub(STEP_KEYS), self.now());
-        let keys = &backlog.keys[first..];
+        let (keys, began) = (&backlog.keys[first..], Instant::now());
         let documents = Vec::from_iter(keys.iter().map(|key| self.read(&store, key, now)));
-        let mut index = self.index.write();
+        // The wait for a long query is no work.
+        let (read_time, mut index, locked) = (began.elapsed(), self.index.write(), Instant::now());
         for (key, document) in keys.iter().zip(documents) {
             // Under the index's lock, so that a search finds either the document or the error.
             match &document {
@@ -196,7 +210,13 @@ impl StoreIndex {
             };
             index.set(name_of(&key.1), document.ok().flatten());
         }
+        if let Some(time) = (read_time + locked.elapsed()).checked_div(keys.len() as u32) {
+            let average_ns = self.key_time_ns.load(Ordering::Relaxed);
+            let average_ns = (15 * average_ns + time.as_nanos() as u64) / 16;
+            self.key_time_ns.store(average_ns, Ordering::Relaxed);
+        }
         backlog.keys.truncate(first);
+        self.backlog_keys.store(first, Ordering::Relaxed);
         let next_due =
             index.next_due().into_iter().chain(self.hidden.lock().first().map(|it| it.0));
         let next_due_ms = next_due.min().map_or(u64::MAX, |at| at.0);

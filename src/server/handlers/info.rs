@@ -128,6 +128,7 @@ fn write_modules(server: &Server, info: &mut InfoWriter) {
     info.field("search_indexes_building", usage.building);
     info.field("search_indexes_too_large", usage.too_large);
     info.field("search_used_memory_indexes", usage.memory);
+    info.field("search_write_delays", usage.write_delays);
 }
 
 /// A section's name and the function that writes it.

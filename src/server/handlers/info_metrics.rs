@@ -155,6 +155,13 @@ fn add_storage(server: &Server, set: &mut MetricSet) {
         "Memory of the names of the keys that have changed for them.",
         names_size,
     );
+    let search = server.node.search.usage();
+    set.gauge("search_indexes", "Search indexes of the cluster.", search.indexes);
+    set.gauge("search_index_bytes", "Memory of the node's search indexes.", search.memory);
+    let help = "Search indexes that the node has freed because they exceed maxmemory.";
+    set.gauge("search_indexes_too_large", help, search.too_large);
+    let help = "Waits of writing connections for the search indexes.";
+    set.counter("search_write_delays", help, search.write_delays);
     let help = "When the last scrub ended, in Unix time; 0 if none has.";
     set.gauge("last_scrub_timestamp_seconds", help, engine.scrubber.stats().last_ended.0 / 1_000);
     let stats = engine.memory();

@@ -103,6 +103,7 @@ fn own_report(server: &Server) -> HealthReport {
         round_ages_s: FollowerKind::ALL.map(|kind| {
             Some(clock::now().0.saturating_sub(server.node.backups.last_round(kind)?.0) / 1_000)
         }),
+        freed_indexes: server.node.search.usage().too_large as u64,
         is_at_maxclients: server.clients.len() >= settings.maxclients,
         client_settings: client_settings(&settings),
         ..report

@@ -10,6 +10,7 @@ use kvorum_command::spec::handler::Search;
 use kvorum_command::spec::parse::{is_keyword, parse_i64};
 use kvorum_node::Node;
 use kvorum_node::access::denial_log::{DenialOrigin, DeniedAccess};
+use kvorum_node::search::QuerySource;
 use kvorum_node::search::catalog::CatalogEntry;
 use kvorum_node::search::cursors::CursorAction;
 use kvorum_resp::reply::Reply;
@@ -28,6 +29,7 @@ struct SearchCall {
     args: Vec<Vec<u8>>,
     /// Only database 0 has indexes.
     has_indexes: bool,
+    source: QuerySource,
     /// The user and its connection, unless it may do everything.
     restricted: Option<(Arc<User>, DenialOrigin)>,
 }
@@ -45,6 +47,7 @@ pub(crate) fn run(
         spec,
         args: args.iter().map(|arg| arg.to_vec()).collect(),
         has_indexes: session.database == Database::FIRST,
+        source: if session.readonly { QuerySource::OwnReplicas } else { QuerySource::Coordinators },
         restricted: session
             .login
             .restricted_user()
@@ -75,7 +78,7 @@ impl SearchCall {
             }
             Search::Aggregate | Search::Info | Search::Search | Search::TagVals => {
                 let entry = self.find(&self.args[1], false).await?;
-                Ok(search.query(&entry, self.args, out).await?)
+                Ok(search.query(&entry, (self.args, self.source), out).await?)
             }
         }
     }

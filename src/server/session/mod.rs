@@ -468,6 +468,11 @@ impl Session {
                     .map_err(io::Error::other)?;
                 self.wait_for_subscribers(server).await;
                 server.node.pubsub.throttle_events(&mut self.batch).await;
+                if unlikely!(server.node.search.is_behind())
+                    && self.writes.last_sent_after == Some(self.batch.started_at())
+                {
+                    Box::pin(server.node.search.delay_writer()).await;
+                }
                 if syncing.is_needed(self) {
                     let source = (&mut *reader, &mut input, reason == StopReason::Drained);
                     if syncing.wait_or_read((server, self), source, (writer, &mut out)).await? {

@@ -194,3 +194,20 @@ fn index_returns_its_memory_when_its_documents_expire() {
         size => Err(format!("{size} of {full}")),
     });
 }
+
+#[test]
+fn writer_that_outruns_the_indexes_waits_and_is_then_found() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1));
+    let (client, mut written) = (&mut cluster.client(1), 0);
+    run(client, CREATE);
+    for nth in 0..100 {
+        run(client, &format!("FT.CREATE words-{nth} PREFIX 1 doc: SCHEMA body TEXT"));
+    }
+    let delays = |client: &mut Client| client.info("modules", "search_write_delays").unwrap();
+    assert_eq!(delays(client), "0");
+    until("the writer waits", WITHIN, || {
+        written += fill(client, written..written + 2_000, ("body", 20));
+        if delays(client) == "0" { Err(format!("{written} written")) } else { Ok(()) }
+    });
+    assert_eq!(run(client, COUNT), total(written as i64));
+}
