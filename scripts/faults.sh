@@ -21,6 +21,8 @@
 #   scripts/faults.sh damage SECONDS     all three levels with flipped bits on one node at a time
 #   scripts/faults.sh followers SECONDS  all three levels, with a continuous backup and an export that
 #                                        must equal the cluster after each round
+#   scripts/faults.sh indexes SECONDS    all three levels, with search indexes that must equal the
+#                                        keys on every replica after each round
 #
 #   FAULT_SEED=17                 the first seed (default: the time)
 #   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
@@ -68,6 +70,10 @@ elif [[ ${1-} == damage ]]; then
   shift
 elif [[ ${1-} == followers ]]; then
   test=faults::followers::followers_converge_after_each_fault
+  export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
+  shift
+elif [[ ${1-} == indexes ]]; then
+  test=faults::indexes::indexes_equal_the_keys_after_each_fault
   export FAULT_CLUSTERS=${FAULT_CLUSTERS:-2}
   shift
 elif [[ ${1-} == home ]]; then

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::backups::{call, connect};
-use crate::platform::{PREVIOUS_RELEASE_ON, thread};
-use crate::simulation::seeds::simulate;
+use crate::harness::indexes;
+use crate::platform::{Instant, PREVIOUS_RELEASE_ON, thread};
+use crate::simulation::seeds::{simulate, simulate_setups};
 use crate::support::admin::{
     await_change, await_keyspaces_active, coordinator, create_keyspace, launch_joiner,
 };
@@ -46,6 +47,11 @@ fn kinds(client: &mut Client, by_index: bool) -> Result<BTreeMap<String, String>
     if by_index {
         for kind in ["a", "b", "log"] {
             let keys = search(client, &format!("@kind:{{{kind}}}"))?;
+            // A count comes from the index alone, whereas a returned document is read again.
+            let count = call(client, &format!("FT.SEARCH docs @kind:{{{kind}}} LIMIT 0 0"))?;
+            if count != Value::Array(vec![Value::Integer(keys.len() as i64)]) {
+                return Err(format!("{} keys of kind {kind} count as {count:?}", keys.len()));
+            }
             all.extend(keys.into_iter().map(|key| (key, kind.to_owned())));
         }
         return Ok(all);
@@ -153,6 +159,52 @@ fn check_searches_while_nodes_fail(options: Options) {
         change_keys(cluster, victim, 60);
         assert_index_equals_keys(cluster, victim);
     }
+}
+
+#[test]
+fn indexes_equal_the_keys_after_each_fault() {
+    simulate_setups(&indexes::setups(), 3, |setup, seed, totals| {
+        indexes::run(setup, &indexes::draw_plan(seed, Duration::from_secs(12)), seed, totals)
+    });
+}
+
+/// A single node keeps no tombstones, so only the removal of a key tells its index.
+#[test]
+fn index_of_a_cache_follows_writes_evictions_and_flushes() {
+    simulate(|| {
+        let limit = "--maxmemory 16mb --maxmemory-policy allkeys-lru";
+        let cluster = &start(Options::new(1, 1, 1, 1).args(limit));
+        for _ in 0..3 {
+            change_keys(cluster, 1, 60);
+            assert_index_equals_keys(cluster, 1);
+        }
+        let client = &mut connect(cluster, 1);
+        for nth in 0..600 {
+            let filler = String::from_iter((0..40_000).map(|_| fastrand::alphanumeric()));
+            call(client, &format!("HSET doc:large:{nth} kind a filler {filler}")).unwrap();
+        }
+        assert_ne!(client.info("stats", "evicted_keys").unwrap(), "0");
+        assert!(assert_index_equals_keys(cluster, 1) < 600);
+        for words in ["MULTI", "FLUSHALL", "EXEC"] {
+            call(client, words).unwrap();
+        }
+        assert_eq!(assert_index_equals_keys(cluster, 1), 0);
+    });
+}
+
+#[test]
+fn search_after_readonly_needs_no_coordinator() {
+    simulate(|| {
+        let cluster = &mut start(Options::new(3, 3, 1, 3).together());
+        run(cluster, 1, "HSET doc:1 kind a");
+        let first = coordinator(&mut cluster.client(1), "doc:1");
+        let client = &mut connect(cluster, first % 3 + 1);
+        call(client, "READONLY").unwrap();
+        cluster.stall(&[first], &[first % 3 + 1]);
+        let began = Instant::now();
+        assert_eq!(search(client, "*").unwrap().len(), 1);
+        assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
+    });
 }
 
 #[test]

@@ -4,6 +4,7 @@
 mod damage;
 mod degraded;
 mod followers;
+mod indexes;
 mod linear;
 mod lost_disks;
 mod one_node;

@@ -20,6 +20,7 @@
 //! [`regions`] runs them in regions that are far apart, and [`shards`] level `linear` in many
 //! groups. [`stalls`] adds disks that hang, and a slow name server, and [`damage`] disks that change
 //! their content. [`one_node`] gives a single node every kind of fault, also of its clock, files and settings.
+//! [`indexes`] compares search indexes with the keys.
 
 mod bulk_load;
 mod check;
@@ -30,6 +31,7 @@ mod degradation;
 pub(crate) mod degraded;
 pub(crate) mod dynamo;
 pub(crate) mod home;
+pub(crate) mod indexes;
 mod ledger;
 pub(crate) mod linear;
 mod liveness;
