@@ -94,7 +94,8 @@ impl DataLimiter {
     fn poll_undersized(&self, own: u64, agreed: u64) {
         let is_undersized = &self.cluster.is_undersized;
         let was = is_undersized.load(Ordering::Acquire);
-        let is = is_clearly_lower(own, agreed) && (was || self.engine.store.is_full());
+        let is_full = || self.engine.store.is_full() || self.engine.indexes.lacks_room();
+        let is = is_clearly_lower(own, agreed) && (was || is_full());
         if is_undersized.swap(is, Ordering::AcqRel) != is {
             self.cluster.update_local_state(&self.engine);
             self.executor.replication.broadcast_status(&self.engine);
@@ -145,7 +146,10 @@ impl DataLimiter {
         let sizes: Vec<StoreSize> = stores.iter().map(|store| store.measure(spills)).collect();
         let total = |part: fn(&StoreSize) -> usize| sizes.iter().map(part).sum::<usize>() as u64;
         let (memory, log) = (total(|size| size.memory), total(|size| size.log));
-        let memory = memory + if is_cache { self.engine.indexes.used() as u64 } else { 0 };
+        let of_indexes = if is_cache { self.engine.indexes.used() as u64 } else { 0 };
+        // An evicted key takes its part of the indexes along.
+        let keys_share = 1.0 - of_indexes as f64 / (memory + of_indexes).max(1) as f64;
+        let memory = memory + of_indexes;
         let paged = stores.iter().map(|store| store.page_stats().0).sum();
         // Which keys stay in memory depends on the node's own limit. With another one than the
         // others, it cannot tell whether they have room.
@@ -175,8 +179,10 @@ impl DataLimiter {
         let (has_lru, has_lfu) = (has_order(EvictionOrder::Lru), has_order(EvictionOrder::Lfu));
         let parts = self.eviction_parts(&stores, &sizes);
         for ((store, size), part) in stores.iter().zip(&sizes).zip(parts) {
-            let [memory_excess, log_excess] = [(memory, memory_max), (log, log_max)]
-                .map(|(used, max)| (used.saturating_sub(max) as f64 * part).ceil() as usize);
+            let [memory_excess, log_excess] =
+                [(memory, memory_max, part * keys_share), (log, log_max, part)].map(
+                    |(used, max, part)| (used.saturating_sub(max) as f64 * part).ceil() as usize,
+                );
             let room = memory_max.saturating_sub(memory) as usize;
             let memory = (size.memory + room).saturating_sub(memory_excess);
             let limit = EvictionLimit { memory, spills, log_excess };

@@ -72,6 +72,10 @@ impl FieldSource {
             || name.starts_with(b"$") && JsonPath::parse(name, &WorkBudget::default()).is_ok();
         FieldSource { path: is_path.then(|| name.to_vec()), is_numeric: false }
     }
+
+    pub(crate) fn path(&self) -> Option<&[u8]> {
+        self.path.as_deref()
+    }
 }
 
 impl<'a> ContentReader<'a> {

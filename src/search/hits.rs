@@ -18,6 +18,7 @@ use crate::order::{Rank, SortValue, TopSelection};
 use crate::query::Query;
 use crate::query::evaluate::{ClauseMatches, Evaluator};
 use crate::query::score::DocumentScorer;
+use crate::scope::HashFields;
 use crate::work_meter::WorkMeter;
 
 /// The steps that loading a document takes, without those for its bytes.
@@ -94,7 +95,7 @@ impl<'a> Matches<'a> {
         count: usize,
         sort_key: SortKey,
         is_descending: bool,
-        visit: HitVisitor<'_>,
+        (fields, visit): (HashFields<'_>, HitVisitor<'_>),
     ) -> Result<u64, SearchError> {
         let mut total = self.root.documents.len();
         let mut unloaded = self.root.documents.clone();
@@ -104,7 +105,7 @@ impl<'a> Matches<'a> {
             let wanted = (count - unchanged).saturating_add(spare);
             for candidate in self.first(wanted, sort_key, is_descending, &unloaded)? {
                 unloaded.remove(candidate.0);
-                match self.load(candidate)? {
+                match self.load(candidate, fields)? {
                     Some((hit, document)) => {
                         let indexed = &self.index.entry(candidate.0).stamp;
                         unchanged += usize::from(document.stamp.version == indexed.version);
@@ -163,7 +164,8 @@ impl<'a> Matches<'a> {
             self.rank(a.1, (&a.0).into()).compare(&self.rank(b.1, (&b.0).into()), is_descending)
         });
         for id in among {
-            let value = self.read(id)?.map(|it| stored_sort_value(field, &it.content));
+            let document = self.read(id, HashFields::SchemaAnd(&[]))?;
+            let value = document.map(|it| stored_sort_value(field, &it.content));
             let value = value.unwrap_or(FieldValue::Null);
             let size = value.memory();
             if top.offer((value, id)) {
@@ -233,17 +235,21 @@ impl<'a> Matches<'a> {
         distances
     }
 
-    fn read(&self, id: u32) -> Result<Option<StoredDocument>, SearchError> {
+    fn read(&self, id: u32, fields: HashFields<'_>) -> Result<Option<StoredDocument>, SearchError> {
         let entry = self.index.entry(id);
-        let document = self.meter.scope.load(entry.stamp.vnode, &entry.key)?;
+        let document = self.meter.scope.load(entry.stamp.vnode, &entry.key, fields)?;
         let size = document.as_ref().map_or(0, |document| document.content.size());
         self.meter.spend(LOAD_STEPS + size / 16).map(|()| document)
     }
 
     /// `None` if the document no longer matches.
-    fn load(&self, candidate: Candidate) -> Result<Option<(Hit, StoredDocument)>, SearchError> {
+    fn load(
+        &self,
+        candidate: Candidate,
+        fields: HashFields<'_>,
+    ) -> Result<Option<(Hit, StoredDocument)>, SearchError> {
         let (id, entry) = (candidate.0, self.index.entry(candidate.0));
-        let Some(document) = self.read(id)? else { return Ok(None) };
+        let Some(document) = self.read(id, fields)? else { return Ok(None) };
         let distances = if document.stamp.version == entry.stamp.version {
             self.distances(candidate)
         } else if let Some(distances) = self.check_again(&entry.key, &document)? {

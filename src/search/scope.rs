@@ -5,6 +5,15 @@ use kvorum_base::id::VnodeId;
 use crate::document::StoredDocument;
 use crate::error::SearchError;
 
+/// The fields of a hash that a query reads. The others are not copied, however large they are.
+#[derive(Clone, Copy, Debug)]
+pub enum HashFields<'a> {
+    /// All of them.
+    All,
+    /// Those of the schema, and these.
+    SchemaAnd(&'a [&'a [u8]]),
+}
+
 /// The part of an index that a query covers, and its way to the store, the clock and the threads.
 pub trait QueryScope: Sync {
     /// The vnodes that it answers for, in ascending order. The index may hold others too.
@@ -14,7 +23,12 @@ pub trait QueryScope: Sync {
     ///
     /// # Errors
     /// It cannot be read, which ends the query.
-    fn load(&self, vnode: VnodeId, key: &[u8]) -> Result<Option<StoredDocument>, SearchError>;
+    fn load(
+        &self,
+        vnode: VnodeId,
+        key: &[u8],
+        fields: HashFields<'_>,
+    ) -> Result<Option<StoredDocument>, SearchError>;
 
     /// Call this after each millisecond of work or so.
     ///

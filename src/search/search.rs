@@ -17,7 +17,7 @@ use crate::index::SearchIndex;
 use crate::order::{Rank, SortValue};
 use crate::query::Query;
 use crate::query::options::QueryOptions;
-use crate::scope::QueryScope;
+use crate::scope::{HashFields, QueryScope};
 use crate::work_meter::WorkMeter;
 
 const RESULTS_MAX: usize = 1_000_000;
@@ -167,8 +167,19 @@ impl SearchRequest {
             hits.push(hit);
             if size > PART_SIZE_MAX { Err(too_large()) } else { Ok(()) }
         };
-        let total =
-            matches.load_first(self.wanted(), self.sort_key, self.is_descending, &mut keep)?;
+        let returned = self.projection.iter().flat_map(|it| &it.fields);
+        let paths = Vec::from_iter(returned.filter_map(|(_, source)| match source {
+            ValueSource::Stored(field) => field.path(),
+            ValueSource::Key | ValueSource::Distance(_) => None,
+        }));
+        let has_document = self.projection.as_ref().is_some_and(|it| it.has_document);
+        let fields = if has_document { HashFields::All } else { HashFields::SchemaAnd(&paths) };
+        let total = matches.load_first(
+            self.wanted(),
+            self.sort_key,
+            self.is_descending,
+            (fields, &mut keep),
+        )?;
         Ok(SearchPart { total, hits })
     }
 

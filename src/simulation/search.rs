@@ -278,6 +278,78 @@ fn restarted_node_coordinates_again_only_with_its_index_built() {
 }
 
 #[test]
+fn refused_flush_keeps_the_indexes_and_a_lone_quorum_node_does_not_search() {
+    simulate(|| {
+        for r in [1, 2] {
+            let cluster = &mut start(Options::new(3, 3, r, 2).together());
+            run(cluster, 1, "HSET doc:1 kind a");
+            cluster.partition(&[1], &[2, 3]);
+            let client = &mut connect(cluster, 1);
+            until("n1 is alone", WITHIN, || match call(client, "DEL none") {
+                Err(why) if why.starts_with("NOQUORUM") => Ok(()),
+                other => Err(format!("{other:?}")),
+            });
+            for words in ["FLUSHALL", "FT.DROPINDEX docs"] {
+                let why = call(client, words).unwrap_err();
+                assert!(why.starts_with("NOQUORUM"), "{words}: {why}");
+            }
+            assert_eq!(search(client, "*").is_ok(), r == 1);
+            cluster.heal();
+            cluster.await_settled();
+            assert_eq!(assert_index_equals_keys(cluster, 2), 1);
+        }
+    });
+}
+
+#[test]
+fn dropping_the_documents_spares_a_key_whose_type_has_changed() {
+    simulate(|| {
+        let cluster = &start(Options::new(3, 3, 2, 2));
+        (0..600).for_each(|nth| _ = run(cluster, 1, &format!("HSET doc:{nth} kind a")));
+        let (dropping, client) = (&mut connect(cluster, 2), &mut connect(cluster, 3));
+        dropping.send(&["FT.DROPINDEX", "docs", "DD"]).unwrap();
+        let last = Vec::from_iter((560..600).rev().map(|nth| format!("doc:{nth}")));
+        last.iter().for_each(|key| _ = call(client, &format!("SET {key} string")).unwrap());
+        assert_eq!(dropping.receive().unwrap(), Value::ok());
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(last.len() as i64));
+    });
+}
+
+#[test]
+fn other_region_knows_a_definition_when_its_client_has_the_reply() {
+    simulate(|| {
+        let options = Options::new(4, 2, 1, 2).together().regions("eu eu us us");
+        let cluster = &Cluster::with(options.args("--home any --vnodes 8"));
+        cluster.await_settled();
+        run(cluster, 1, "DEL none");
+        for (creator, dropper) in [(1, 3), (4, 2), (2, 4), (3, 1)] {
+            let [creator, dropper] = &mut [creator, dropper].map(|node| connect(cluster, node));
+            call(creator, CREATE).unwrap();
+            call(dropper, "FT.DROPINDEX docs DD").unwrap();
+            assert_eq!(search(creator, "*").unwrap_err(), "docs: no such index");
+        }
+    });
+}
+
+#[test]
+fn node_with_a_low_maxmemory_leaves_writes_and_searches_to_the_others() {
+    simulate(|| {
+        let cluster = &mut start(Options::new(3, 3, 1, 2).together().args("--maxmemory 1gb"));
+        let first = coordinator(&mut cluster.client(1), "doc:1");
+        cluster.terminate(first);
+        cluster.set_args("--uncertain-closes no --vnodes 8 --maxmemory 8mb");
+        cluster.restart(first);
+        for nth in 0..400 {
+            let kind = String::from_iter((0..25_000).map(|_| fastrand::alphabetic()));
+            run(cluster, first, &format!("HSET doc:{nth} kind {kind}"));
+        }
+        let found =
+            until("a search succeeds", WITHIN, || search(&mut connect(cluster, first), "*"));
+        assert_eq!(found.len(), 400);
+    });
+}
+
+#[test]
 fn search_fails_while_an_only_replica_is_down() {
     simulate(|| {
         let cluster = &mut start(Options::new(3, 1, 1, 1));

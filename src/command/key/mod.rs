@@ -39,6 +39,14 @@ pub(crate) fn del_part(call: &mut CommandContext<'_, '_>) {
     call.reply.integer(i64::from(exists));
 }
 
+/// `KV.DEL_TYPED key type`: DEL, if the key has this type.
+pub(crate) fn del_typed(call: &mut CommandContext<'_, '_>) {
+    match call.views.view(call.args[1]).map(|view| view.kind.name().as_bytes()) {
+        Some(kind) if kind == call.args[2] => del_part(call),
+        _ => call.reply.integer(0),
+    }
+}
+
 /// Handles one key of `EXISTS key [key …]` or `TOUCH key [key …]`: replies 1 if it exists.
 pub(crate) fn exists_part(call: &mut CommandContext<'_, '_>) {
     let exists = call.views.view(call.args[1]).is_some();

@@ -112,6 +112,12 @@ const fn restore_spec(name: &'static str, since: &'static str, summary: &'static
         .args(RESTORE_ARGS)
 }
 
+/// Deletes a document of an index, unless a value of another type has replaced it. No client can
+/// send it.
+pub static DEL_TYPED: Spec = Spec::new("kv.del_typed", 3, ExecKind::Slot(key::del_typed))
+    .flags(&[Write], &[])
+    .keys(&[KeySpec::at(1, &[Rm, Delete])]);
+
 /// The command specs.
 pub(crate) const SPECS: &[Spec] = &[
     counting_spec("del", &[Write], key::del_part, DELETE_KEYS)

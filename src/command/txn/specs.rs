@@ -139,7 +139,7 @@ pub static SLOT_KEYS: Spec =
 
 /// The spec of an internal request, by name.
 pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
-    const ALL: [&Spec; 24] = [
+    const ALL: [&Spec; 25] = [
         &EXEC,
         &GROW,
         &ONE,
@@ -164,6 +164,7 @@ pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
         &AWAIT_LIST,
         &AWAIT_ZSET,
         &PIN,
+        &crate::key::specs::DEL_TYPED,
     ];
     name.starts_with(b"kv.").then(|| ALL.into_iter().find(|spec| spec.name.as_bytes() == name))?
 }

@@ -17,6 +17,9 @@ pub(crate) struct IndexMemory {
     used: AtomicUsize,
     /// 0 if unlimited.
     size_max: AtomicUsize,
+    is_of_cache: AtomicBool,
+    /// Whether an index has been freed because it does not fit.
+    pub(crate) has_overflow: AtomicBool,
     /// Whether writes that grow the data are refused. Each group's engine has a copy.
     is_full: AtomicBool,
 }
@@ -36,6 +39,21 @@ impl IndexMemory {
         Some(self.size_max.load(Relaxed)).filter(|&size| size > 0)
     }
 
+    /// Whether the indexes are above that size.
+    pub(crate) fn is_exceeded(&self) -> bool {
+        self.size_max().is_some_and(|size_max| self.used() > size_max)
+    }
+
+    /// Whether eviction may make them smaller.
+    pub(crate) fn is_of_cache(&self) -> bool {
+        self.is_of_cache.load(Relaxed)
+    }
+
+    /// Whether the node refuses writes or searches because of them.
+    pub(crate) fn lacks_room(&self) -> bool {
+        self.is_full() || self.has_overflow.load(Relaxed)
+    }
+
     #[inline]
     pub(super) fn is_full(&self) -> bool {
         self.is_full.load(Relaxed)
@@ -47,6 +65,7 @@ impl Engine {
     pub(crate) fn limit_indexes(&self, is_cache: bool) {
         let (indexes, limit) = (&self.indexes, self.budget.load(Relaxed) as usize);
         indexes.size_max.store(if is_cache { limit } else { limit - limit / 4 }, Relaxed);
+        indexes.is_of_cache.store(is_cache, Relaxed);
         let is_full = limit > 0 && !is_cache && indexes.used() > limit / 2;
         if indexes.is_full.swap(is_full, Relaxed) || is_full {
             self.attached().iter().for_each(|group| group.indexes.is_full.store(is_full, Relaxed));

@@ -88,6 +88,15 @@ impl RepairService {
             let left = self.cluster.vnodes_unsettled();
             return Some(format!("has {left} vnodes to compare with its peers"));
         }
+        // So a rolling restart leaves a node that can search. Keys do not wait if there is none.
+        let has_indexes =
+            |peer| self.replication.is_linked(peer) && !self.cluster.is_far_behind(peer);
+        if self.cluster.is_building_indexes.load(Ordering::Acquire)
+            && !self.was_ready.load(Ordering::Relaxed)
+            && self.cluster.peers().any(has_indexes)
+        {
+            return Some("is building its search indexes".to_owned());
+        }
         // A later handover would take all nodes out of a load balancer at once.
         let is_held = |vnode| self.cluster.routes.is_held(vnode);
         if !self.was_ready.load(Ordering::Relaxed) && self.cluster.used_vnodes().any(is_held) {

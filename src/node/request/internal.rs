@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kvorum_command::table::lookup;
+use kvorum_command::spec::Spec;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_resp::decode::decode;
 use kvorum_resp::reply::{Protocol, Reply};
@@ -16,10 +16,11 @@ use crate::common::script_cache::{PeerLookup, PeerReplies};
 use crate::common::{Request, RequestOutcome};
 
 impl Executor {
-    /// Runs commands that each name one stored key. Returns their replies in any order, or the line
-    /// of an error among them.
+    /// Runs commands of one kind, which name stored keys. Returns their replies in any order, or the
+    /// line of an error among them.
     pub(crate) async fn run_internal(
         &self,
+        (spec, database): (&'static Spec, Database),
         commands: &[&[&[u8]]],
         quorum_override: QuorumOverride,
     ) -> Result<Vec<RespValue>, String> {
@@ -33,9 +34,9 @@ impl Executor {
         self.begin(&mut batch);
         for &args in commands {
             let request = Request {
-                spec: lookup(args[0]).expect("a known command"),
+                spec,
                 args,
-                database: Database::of(args[1]),
+                database,
                 slot: None,
                 protocol: Protocol::Resp2,
                 quorum_override,

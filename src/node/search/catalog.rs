@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use kvorum_base::wire::{Cursor, WireWrite};
+use kvorum_command::table::lookup;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_resp::value::RespValue;
 use kvorum_ring::database::{Database, StoredKey};
@@ -87,6 +88,11 @@ impl Catalog {
         self.entries.read().get(name).cloned()
     }
 
+    /// The definition that has this name.
+    pub(super) fn id_of(&self, name: &[u8]) -> Option<DefinitionId> {
+        self.get(name).map(|entry| entry.id)
+    }
+
     pub(super) fn all(&self) -> BTreeMap<Vec<u8>, Arc<CatalogEntry>> {
         self.entries.read().clone()
     }
@@ -95,7 +101,7 @@ impl Catalog {
     pub(super) async fn refresh(&self, executor: &Executor) -> Result<(), String> {
         let _turn = self.reading.lock().await;
         let read: &[&[u8]] = &[b"hgetall", &CATALOG_KEY];
-        let replies = executor.run_internal(&[read], QuorumOverride::default()).await?;
+        let replies = run(executor, read, QuorumOverride::default()).await?;
         let fields = replies.first().and_then(RespValue::as_items).unwrap_or_default();
         let entries =
             BTreeMap::from_iter(fields.as_chunks().0.iter().filter_map(|[name, stored]| {
@@ -125,9 +131,18 @@ pub(super) async fn remove_all(executor: &Executor) -> Result<bool, String> {
 
 /// Every eligible replica stores the change before the reply, so that a failover does not undo it.
 async fn write(executor: &Executor, command: &[&[u8]]) -> Result<bool, String> {
-    let route = executor.cluster.routes.route(executor.cluster.vnode_of(&CATALOG_KEY));
-    let quorum = QuorumOverride { r: None, w: Some(route.eligible.max(1)) };
-    Ok(executor.run_internal(&[command], quorum).await? == [RespValue::Integer(1)])
+    let (cluster, vnode) = (&executor.cluster, executor.cluster.vnode_of(&CATALOG_KEY));
+    let w = Some(cluster.routes.route(vnode).eligible).filter(|&w| w > cluster.quorum().w);
+    Ok(run(executor, command, QuorumOverride { r: None, w }).await? == [RespValue::Integer(1)])
+}
+
+async fn run(
+    executor: &Executor,
+    command: &[&[u8]],
+    quorum: QuorumOverride,
+) -> Result<Vec<RespValue>, String> {
+    let spec = lookup(command[0]).expect("a known command");
+    executor.run_internal((spec, Database::INTERNAL), &[command], quorum).await
 }
 
 #[cfg(test)]

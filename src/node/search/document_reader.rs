@@ -1,11 +1,13 @@
 //! Reads what HGETALL or JSON.GET would return for a key, in the form that an index takes.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_search::definition::{IndexDefinition, KeyType};
 use kvorum_search::document::{Content, DocumentStamp, StoredDocument};
+use kvorum_search::scope::HashFields;
 use kvorum_storage::store::Store;
 use kvorum_value::document::DocumentText;
 use kvorum_value::entry::Entry;
@@ -22,19 +24,11 @@ pub(super) struct KeyState {
     pub(super) uncovered_at: Option<UnixMs>,
 }
 
-/// Which fields of a hash are read.
-#[derive(Clone, Copy)]
-pub(super) enum HashFields {
-    All,
-    /// So that a change costs the indexer the same however large the hash is.
-    Indexed,
-}
-
 /// Reads the stored `key` at `now`. Blocks on the disk.
 pub(super) fn read_key(
     store: &Store,
     (vnode, key): (VnodeId, &[u8]),
-    wanted: (&IndexDefinition, HashFields),
+    wanted: (&IndexDefinition, HashFields<'_>),
     now: UnixMs,
 ) -> io::Result<KeyState> {
     let Some(entry) = store.peek_collections(vnode, key)? else { return Ok(KeyState::default()) };
@@ -58,7 +52,7 @@ pub(super) fn read_key(
 /// The visible content, and when the first of its fields expires.
 fn read_content(
     entry: &Entry,
-    (definition, fields): (&IndexDefinition, HashFields),
+    (definition, fields): (&IndexDefinition, HashFields<'_>),
     now: UnixMs,
 ) -> Option<(Content, Option<UnixMs>)> {
     let view = entry.view(now)?;
@@ -73,9 +67,12 @@ fn read_content(
     };
     let fields = match fields {
         HashFields::All => hash.members().map(|it| (it.name.to_vec(), it.value.to_vec())).collect(),
-        HashFields::Indexed => {
+        HashFields::SchemaAnd(others) => {
             let read = |name: &[u8]| Some((name.to_vec(), hash.get(name)?.value.to_vec()));
-            definition.paths().filter_map(read).collect()
+            // A query may name one large field many times.
+            let mut others = BTreeSet::from_iter(others.iter().copied());
+            definition.paths().for_each(|path| _ = others.remove(path));
+            definition.paths().chain(others).filter_map(read).collect()
         }
     };
     Some((Content::Hash(fields), first_ttl))

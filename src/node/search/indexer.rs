@@ -9,6 +9,7 @@ use std::time::Duration;
 use kvorum_base::id::VnodeId;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::{spawn, spawn_blocking};
+use kvorum_runtime::time::Instant;
 use kvorum_runtime::warn;
 use kvorum_search::definition::IndexDefinition;
 use kvorum_storage::store::Store;
@@ -20,6 +21,9 @@ use crate::request::Executor;
 
 /// Each index gets so many steps in its turn.
 const TURN_STEPS: usize = 16;
+
+/// How long a cache may take to evict keys for indexes that are too large.
+const EVICTION_WAIT: Duration = Duration::from_secs(10);
 
 const TOO_LARGE: &str = "OOM the index does not fit in 'maxmemory'; raise that, or delete keys";
 
@@ -44,6 +48,8 @@ struct DefinitionIndexes {
 pub(super) struct Indexer {
     executor: Arc<Executor>,
     indexes: Mutex<BTreeMap<DefinitionId, DefinitionIndexes>>,
+    /// Since when they have been too large.
+    exceeded_since: Mutex<Option<Instant>>,
     is_working: AtomicBool,
     /// Whether the last turn had an error, which has been logged.
     has_failed: AtomicBool,
@@ -51,8 +57,8 @@ pub(super) struct Indexer {
 
 impl Indexer {
     pub(super) fn new(executor: &Arc<Executor>) -> Indexer {
-        let (indexes, is_working, has_failed) = Default::default();
-        Indexer { executor: executor.clone(), indexes, is_working, has_failed }
+        let (indexes, exceeded_since, is_working, has_failed) = Default::default();
+        Indexer { executor: executor.clone(), indexes, exceeded_since, is_working, has_failed }
     }
 
     /// Runs `act` on the indexes of a definition, under the current topology.
@@ -106,6 +112,8 @@ impl Indexer {
                 }
             });
         }
+        let has_overflow = &self.executor.engine.indexes.has_overflow;
+        has_overflow.store(self.count_overflows() > 0, Ordering::Relaxed);
     }
 
     fn match_stores(&self, indexes: &mut DefinitionIndexes) {
@@ -147,7 +155,10 @@ impl Indexer {
 
     /// Frees the largest index if all together are too large. Its keys are not affected.
     pub(super) fn keep_memory_limit(&self) {
-        let Some(size_max) = self.executor.engine.indexes.size_max() else { return };
+        let (memory, mut since) = (&self.executor.engine.indexes, self.exceeded_since.lock());
+        *since = memory.is_exceeded().then(|| since.unwrap_or_else(Instant::now));
+        let is_due = since.is_some_and(|it| !memory.is_of_cache() || it.elapsed() > EVICTION_WAIT);
+        let Some(size_max) = memory.size_max().filter(|_| is_due) else { return };
         let mut all = self.indexes.lock();
         let size_of =
             |it: &DefinitionIndexes| it.by_store.iter().map(|it| it.memory()).sum::<usize>();
@@ -170,9 +181,15 @@ impl Indexer {
         self.indexes.lock().values().flat_map(|it| it.by_store.iter().cloned()).collect()
     }
 
-    /// About how long it needs for the changes so far.
+    pub(super) fn has_key(&self, stored: &[u8]) -> bool {
+        self.indexes.lock().values().any(|it| it.coverage.has_key(stored))
+    }
+
+    /// About how long it needs for the changes so far. An index that a query holds does not count,
+    /// since slower writers would not help it.
     pub(super) fn pending_work(&self) -> Duration {
-        self.all().iter().map(|index| index.pending_work()).sum()
+        let is_free = |index: &&Arc<StoreIndex>| !index.is_held.load(Ordering::Relaxed);
+        self.all().iter().filter(is_free).map(|index| index.pending_work()).sum()
     }
 
     /// How many indexes have been freed for lack of memory.
@@ -200,7 +217,13 @@ impl Indexer {
     fn take_turns(&self) -> bool {
         let (mut has_more, mut error) = (false, None);
         for index in self.all() {
-            let stepped = (0..TURN_STEPS).take_while(|_| index.has_work()).map(|_| index.step());
+            // An index that queries hold is passed over. They do its work if they need it.
+            let locks = (0..TURN_STEPS).take_while(|_| index.has_work()).map_while(|_| {
+                let state = index.state.try_write().ok();
+                index.is_held.store(state.is_none(), Ordering::Relaxed);
+                state
+            });
+            let stepped = locks.map(|mut state| index.step(&mut state));
             match stepped.collect::<Result<Vec<()>, _>>() {
                 Ok(steps) => has_more |= steps.len() == TURN_STEPS,
                 Err(why) => error = Some(why),

@@ -4,6 +4,8 @@
 //!  refresh  0
 //!  query    1 │ id of the definition u128 │ hops left u8 │ vnodes │ [argument]
 //!  cursor   2 │ is RESP3 u8 │ id v │ 0 to delete, 1 to read, or 2 + count v │ index name s
+//!  confirm  3 │ id of the definition u128, or 0 for none │ index name s
+//!  slice    4 │ id of the reply v │ offset v
 //!  answers  [partial result s] │ vnodes left │ is building u8 │ reason s │ built share, bits u64
 //!  vnodes   ranges v × (first u16 │ last u16)
 //! ```
@@ -36,6 +38,16 @@ pub(super) enum SearchMessage<'a> {
         id: u64,
         action: CursorAction,
         protocol: Protocol,
+    },
+    /// Has the node wait until its catalog has this definition. The reply says whether it has.
+    Confirm {
+        index: &'a [u8],
+        id: Option<DefinitionId>,
+    },
+    /// Asks for more of a long reply.
+    Slice {
+        id: u64,
+        offset: usize,
     },
 }
 
@@ -88,6 +100,16 @@ impl<'a> SearchMessage<'a> {
                 });
                 out.put_bytes(index);
             }
+            SearchMessage::Confirm { index, id } => {
+                out.put_u8(3);
+                out.put(&id.unwrap_or(0).to_le_bytes());
+                out.put_bytes(index);
+            }
+            SearchMessage::Slice { id, offset } => {
+                out.put_u8(4);
+                out.put_varint(*id);
+                out.put_varint(*offset as u64);
+            }
         }
         out
     }
@@ -111,6 +133,11 @@ impl<'a> SearchMessage<'a> {
                 },
                 index: at.bytes()?,
             },
+            3 => SearchMessage::Confirm {
+                id: Some(at.u128()?).filter(|&id| id > 0),
+                index: at.bytes()?,
+            },
+            4 => SearchMessage::Slice { id: at.varint()?, offset: at.varint()? as usize },
             _ => return Err(WireError::Malformed("request of a search")),
         };
         at.end().map(|()| message)
@@ -203,6 +230,11 @@ mod tests {
         for (message, bytes) in [
             (SearchMessage::Refresh, &[0][..]),
             (query, &of_query),
+            (
+                SearchMessage::Confirm { index: b"i", id: None },
+                &[&[3][..], &[0; 16], b"\x01i"].concat(),
+            ),
+            (SearchMessage::Slice { id: 9, offset: 5 }, &[4, 9, 5]),
             (cursor, b"\x02\x01\x03\x07\x01i"),
         ] {
             assert_eq!(message.encode(), bytes);

@@ -15,9 +15,10 @@ mod coverage;
 pub mod cursors;
 mod document_reader;
 mod indexer;
+mod long_replies;
 mod message;
 mod peers;
-mod query;
+pub mod query;
 mod source;
 mod store_index;
 
@@ -29,6 +30,8 @@ use tokio::sync::Semaphore;
 
 use kvorum_base::hash::Digest;
 use kvorum_base::time::UnixMs;
+use kvorum_command::key::specs::DEL_TYPED;
+use kvorum_command::spec::Spec;
 use kvorum_coordinator::quorum::QuorumOverride;
 use kvorum_resp::decode::decode;
 use kvorum_resp::reply::{Protocol, Reply};
@@ -38,13 +41,16 @@ use kvorum_runtime::host::cpu_count;
 use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::task::spawn;
 use kvorum_runtime::time::{Instant, sleep};
-use kvorum_value::view::KeyReader;
+use kvorum_search::definition::KeyType;
+use kvorum_value::view::{KeyReader, ValueKind};
 
+use crate::common::{Request, keys_of};
 use crate::request::Executor;
 use catalog::{CATALOG_KEY, Catalog, CatalogEntry};
 use cursors::Cursors;
 use indexer::Indexer;
-pub use query::QuerySource;
+use long_replies::LongReplies;
+use query::QuerySource;
 use store_index::StoreIndex;
 
 /// The kind of report as which the nodes send these requests.
@@ -92,13 +98,14 @@ pub struct SearchService {
     /// The digest of this node's copy of the catalog before the last periodic read, and its time.
     last_refresh: Mutex<(Digest, Instant)>,
     is_refreshing: AtomicBool,
-    /// Whether it has read the catalog since the start, and has begun those indexes.
-    has_refreshed: AtomicBool,
+    /// Whether it has yet to read the catalog for the first time, and to begin those indexes.
+    awaits_catalog: AtomicBool,
     indexer: Arc<Indexer>,
     /// Whether the indexer had too much work at the last tick.
     is_behind: AtomicBool,
     write_delays: AtomicU64,
     cursors: Cursors,
+    long_replies: LongReplies,
     /// Each running query has one.
     turns: Arc<Semaphore>,
     scan_threads: usize,
@@ -112,38 +119,47 @@ impl SearchService {
             catalog: Catalog::default(),
             last_refresh: Mutex::new((Digest::NONE, Instant::now())),
             is_refreshing: AtomicBool::new(false),
-            has_refreshed: AtomicBool::new(false),
+            awaits_catalog: AtomicBool::new(false),
             indexer: Arc::new(Indexer::new(executor)),
             is_behind: AtomicBool::new(false),
             write_delays: AtomicU64::new(0),
             cursors: Cursors::default(),
+            long_replies: LongReplies::default(),
             turns: Arc::new(Semaphore::new(QUERIES_MIN.max(2 * processors))),
             scan_threads: processors.min(SCAN_THREADS_MAX),
         }
     }
 
-    /// Leaves coordination to the peers until the indexes are built, if the catalog here has any.
-    /// Call before the first link.
+    /// Leaves coordination to the peers until the indexes are built. A node that is no replica of the
+    /// catalog learns of them by its first read. Call before the first link.
     pub(super) fn on_start(&self) {
         let Executor { engine, cluster, .. } = &*self.executor;
-        let has_indexes = engine.store.read(cluster.vnode_of(&CATALOG_KEY), UnixMs(0), |keys| {
-            keys.access_info(&CATALOG_KEY).is_some()
-        });
-        let yields = has_indexes && cluster.peers().next().is_some();
-        cluster.is_building_indexes.store(yields, Ordering::Release);
+        let vnode = cluster.vnode_of(&CATALOG_KEY);
+        let has_indexes =
+            engine.store.read(vnode, UnixMs(0), |keys| keys.access_info(&CATALOG_KEY).is_some());
+        let has_peers = cluster.peers().next().is_some();
+        cluster.is_building_indexes.store(has_indexes && has_peers, Ordering::Release);
+        let is_replica = cluster.routes.is_serving(vnode, cluster.routes.me());
+        self.awaits_catalog.store(has_peers && (has_indexes || !is_replica), Ordering::Release);
+    }
+
+    fn set_building(&self, is_building: bool) {
+        let Executor { engine, cluster, replication, .. } = &*self.executor;
+        if cluster.is_building_indexes.swap(is_building, Ordering::AcqRel) != is_building {
+            cluster.update_local_state(engine);
+            replication.broadcast_status(engine);
+        }
     }
 
     fn poll_first_build(&self) {
-        let Executor { engine, cluster, replication, .. } = &*self.executor;
+        let Executor { engine, cluster, .. } = &*self.executor;
         let is_built =
             |index: &Arc<StoreIndex>| !index.is_of(&engine.store) || index.built_share() == 1.0;
         if cluster.is_building_indexes.load(Ordering::Acquire)
-            && self.has_refreshed.load(Ordering::Acquire)
+            && !self.awaits_catalog.load(Ordering::Acquire)
             && self.indexer.all().iter().all(is_built)
         {
-            cluster.is_building_indexes.store(false, Ordering::Release);
-            cluster.update_local_state(engine);
-            replication.broadcast_status(engine);
+            self.set_building(false);
         }
     }
 
@@ -154,6 +170,7 @@ impl SearchService {
             self.indexer.reconcile(&self.catalog);
             self.indexer.keep_memory_limit();
             self.indexer.all().iter().for_each(|index| index.retry_unreadable());
+            self.long_replies.expire();
             self.cursors.expire(&|name| self.catalog.get(name).is_some());
         }
         if self.catalog.is_any() {
@@ -164,10 +181,15 @@ impl SearchService {
         self.poll_first_build();
     }
 
-    /// Whether a connection that has written must call [`Self::delay_writer`].
+    /// Whether a connection that writes to an index must call [`Self::delay_writer`].
     #[inline]
     pub fn is_behind(&self) -> bool {
         self.is_behind.load(Ordering::Relaxed)
+    }
+
+    /// Whether a request names a key that an index covers.
+    pub fn covers(&self, request: &Request<'_>) -> bool {
+        keys_of(request).any(|key| self.indexer.has_key(key))
     }
 
     /// Gives the indexes time to catch up, so that steady writers do not make searches fail.
@@ -187,16 +209,15 @@ impl SearchService {
         let store = &locator.engine_of(vnode).store;
         let digest =
             store.read_unless_busy(vnode, UnixMs(0), || seen, |it| it.state_digest(&CATALOG_KEY));
-        let is_awaited = cluster.is_building_indexes.load(Ordering::Acquire)
-            && !self.has_refreshed.load(Ordering::Acquire);
+        let coordinator = locator.leader_or_coordinator(vnode);
+        let is_awaited = self.awaits_catalog.load(Ordering::Acquire) && coordinator.is_some();
         let is_due = digest != seen
             || is_awaited
             || self.catalog.is_any() && at.elapsed() >= REFRESH_INTERVAL;
         if !is_due || self.is_refreshing.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (service, announces) =
-            (self.clone(), locator.leader_or_coordinator(vnode) == Some(cluster.id()));
+        let (service, announces) = (self.clone(), coordinator == Some(cluster.id()));
         spawn(async move {
             if service.refresh().await.is_ok() {
                 *service.last_refresh.lock() = (digest, Instant::now());
@@ -214,7 +235,9 @@ impl SearchService {
         }
         self.catalog.refresh(&self.executor).await?;
         self.indexer.reconcile(&self.catalog);
-        self.has_refreshed.store(true, Ordering::Release);
+        if self.awaits_catalog.swap(false, Ordering::AcqRel) {
+            self.set_building(self.catalog.is_any());
+        }
         Ok(())
     }
 
@@ -245,31 +268,53 @@ impl SearchService {
                 "ERR a cluster has at most {INDEXES_MAX} indexes, nothing was done"
             ));
         }
-        self.spread(catalog::insert(&self.executor, args).await).await
+        self.spread(args[0], catalog::insert(&self.executor, args).await).await
     }
 
     /// Returns whether there was such an index.
     pub async fn remove(&self, name: &[u8]) -> Result<bool, String> {
-        self.spread(catalog::remove(&self.executor, name).await).await
+        self.spread(name, catalog::remove(&self.executor, name).await).await
     }
 
-    /// Removes all indexes, before a flush.
-    pub async fn remove_all(&self) -> Result<(), String> {
-        self.spread(catalog::remove_all(&self.executor).await).await.map(drop)
+    /// Runs FLUSHALL, or FLUSHDB in database 0, and then removes all indexes as Redis does. After a
+    /// flush that has failed, they stay.
+    pub async fn flush(
+        &self,
+        (spec, args): (&'static Spec, &[&[u8]]),
+        quorum: QuorumOverride,
+    ) -> Result<(), String> {
+        self.executor.run_internal((spec, Database::FIRST), &[args], quorum).await?;
+        // One write removes all, so any of them shows that it has arrived.
+        let name = self.catalog.all().into_keys().next().unwrap_or_default();
+        let removed = self.spread(&name, catalog::remove_all(&self.executor).await).await;
+        removed.map(drop).map_err(|why| {
+            let code = why.split(' ').next().unwrap_or_default();
+            format!("UNCERTAIN the keys are deleted, but the indexes may remain ({code})")
+        })
     }
 
-    /// Has all linked nodes learn of a change of the catalog before its client does.
-    async fn spread(&self, changed: Result<bool, String>) -> Result<bool, String> {
-        if changed.is_ok() {
-            // After a failure, the next poll reads it.
-            let _ = tokio::join!(self.refresh(), self.announce());
+    /// Has all linked nodes learn of a change of the index `name` before its client does.
+    async fn spread(&self, name: &[u8], changed: Result<bool, String>) -> Result<bool, String> {
+        // After a failure, the next poll reads it.
+        if changed.is_ok() && self.refresh().await.is_ok() {
+            self.confirm(name, self.catalog.id_of(name)).await;
         }
         changed
     }
 
     /// Deletes the keys that an index has now. Of those that are written meanwhile, some may stay.
     pub async fn delete_documents(self: &Arc<Self>, entry: &CatalogEntry) -> Result<(), String> {
-        let name = entry.definition.as_ref().map_err(String::clone)?.name();
+        let definition = entry.definition.as_ref().map_err(String::clone)?;
+        let (name, kind) = match definition.key_type() {
+            KeyType::Hash => (definition.name(), ValueKind::Hash),
+            KeyType::Json => (definition.name(), ValueKind::Json),
+        };
+        // A definition that has been replaced elsewhere may cover other keys.
+        if !self.confirm(name, Some(entry.id)).await {
+            return Err(
+                "TRYAGAIN not all nodes confirm the index's definition, nothing was done".into()
+            );
+        }
         let (page, mut pages_left) = (DROP_PAGE_KEYS.to_string(), None);
         let args = [b"ft.search", name, b"*", b"NOCONTENT", b"LIMIT", b"0", page.as_bytes()];
         while pages_left != Some(0) {
@@ -286,9 +331,13 @@ impl SearchService {
                 let stored =
                     |name| self.executor.cluster.key_placement().stored(Database::FIRST, name);
                 let keys = Vec::from_iter(names.iter().filter_map(RespValue::as_bytes).map(stored));
-                let commands = Vec::from_iter(keys.iter().map(|key| [b"del", &key[..]]));
+                let (verb, kind) = (DEL_TYPED.name.as_bytes(), kind.name().as_bytes());
+                let commands = Vec::from_iter(keys.iter().map(|key| [verb, key, kind]));
                 let commands = Vec::from_iter(commands.iter().map(|command| &command[..]));
-                self.executor.run_internal(&commands, QuorumOverride::default()).await?;
+                let quorum = QuorumOverride::default();
+                self.executor
+                    .run_internal((&DEL_TYPED, Database::FIRST), &commands, quorum)
+                    .await?;
             }
             // The oldest come first, so later writes cannot keep it going.
             let pages = pages_left.unwrap_or((*total as usize).div_ceil(DROP_PAGE_KEYS));

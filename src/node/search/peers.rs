@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use kvorum_base::id::NodeId;
+use kvorum_base::id::{MemberIndex, NodeId};
+use kvorum_base::wire::Cursor;
 use kvorum_resp::decode::decode;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::value::RespValue;
+use kvorum_runtime::time::{Instant, sleep};
 
+use super::catalog::DefinitionId;
 use super::cursors::{CursorAction, node_of_cursor};
 use super::message::SearchMessage;
 use super::query::{INLINE_ROWS_MAX, Query, TIMEOUT_MAX_MS, run_by_size};
@@ -19,8 +22,11 @@ use crate::cluster::capabilities::Capability;
 /// Longer than a query may run.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MAX_MS + 9_000);
 
-/// How long a change of the catalog waits for a linked node that does not confirm it.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node waits for a change of the catalog to arrive, as from another region, and how
+/// long its sender waits for that node.
+const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(2);
+const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a peer has given no result.
 pub(super) enum PeerFailure {
@@ -39,7 +45,22 @@ impl SearchService {
         old.map_or(Ok(()), |peer| Err(lacks_search(cluster.routes.node(peer))))
     }
 
-    pub(super) async fn ask(&self, node: NodeId, request: &[u8]) -> Result<Bytes, PeerFailure> {
+    /// Returns the whole reply to `request`.
+    pub(super) async fn ask(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, PeerFailure> {
+        let (mut whole, mut slice) = (Vec::new(), self.ask_for_slice(node, request).await?);
+        loop {
+            let mut at = Cursor::new(&slice);
+            let id = at.varint().map_err(|why| PeerFailure::Error(format!("ERR {node}: {why}")))?;
+            whole.extend_from_slice(at.rest());
+            if id == 0 {
+                return Ok(whole);
+            }
+            let next = SearchMessage::Slice { id, offset: whole.len() }.encode();
+            slice = self.ask_for_slice(node, &next).await?;
+        }
+    }
+
+    async fn ask_for_slice(&self, node: NodeId, request: &[u8]) -> Result<Bytes, PeerFailure> {
         let (routes, replication) = (&self.executor.cluster.routes, &self.executor.replication);
         let peer = routes.index(node).filter(|&peer| replication.is_linked(peer));
         let peer = peer.ok_or(PeerFailure::Silent)?;
@@ -64,14 +85,43 @@ impl SearchService {
         }
     }
 
+    fn linked_peers(&self) -> Vec<MemberIndex> {
+        let replication = &self.executor.replication;
+        let has_search = |&peer: &MemberIndex| {
+            replication.is_linked(peer) && replication.supports(peer, Capability::Search)
+        };
+        self.executor.cluster.peers().filter(has_search).collect()
+    }
+
     /// Has the linked nodes read the catalog again.
     pub(super) async fn announce(&self) {
-        let replication = &self.executor.replication;
-        let peers = self.executor.cluster.peers().filter(|&peer| {
-            replication.is_linked(peer) && replication.supports(peer, Capability::Search)
-        });
         let request = SearchMessage::Refresh.encode();
-        self.executor.query_peers(peers.collect(), REPORT_KIND, &request, ANNOUNCE_TIMEOUT).await;
+        self.executor
+            .query_peers(self.linked_peers(), REPORT_KIND, &request, ANNOUNCE_TIMEOUT)
+            .await;
+    }
+
+    /// Waits until the linked nodes have the definition `id` for `index`. Returns whether all have.
+    pub(super) async fn confirm(&self, index: &[u8], id: Option<DefinitionId>) -> bool {
+        let (peers, request) = (self.linked_peers(), SearchMessage::Confirm { index, id }.encode());
+        let count = peers.len();
+        let replies =
+            self.executor.query_peers(peers, REPORT_KIND, &request, ANNOUNCE_TIMEOUT).await;
+        replies.iter().filter(|reply| reply.starts_with(b"$")).count() == count
+    }
+
+    async fn await_definition(&self, index: &[u8], id: Option<DefinitionId>) -> Result<(), String> {
+        let deadline = Instant::after(CONFIRM_WAIT_MAX);
+        loop {
+            // A node that cannot read the catalog has only its cache to go by.
+            let refreshed = self.refresh().await;
+            if self.catalog.id_of(index) == id {
+                return Ok(());
+            } else if refreshed.is_err() || Instant::now() >= deadline {
+                return Err("TRYAGAIN it has another definition".into());
+            }
+            sleep(CONFIRM_POLL_INTERVAL).await;
+        }
     }
 
     /// Reads or deletes a cursor of `index`, on the node that has it. Errors are reply lines.
@@ -107,8 +157,18 @@ impl SearchService {
         reply.bytes.to_vec()
     }
 
+    /// Returns a slice of the reply.
     async fn serve(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, String> {
-        match SearchMessage::decode(request).map_err(|why| format!("ERR invalid search: {why}"))? {
+        let whole = match SearchMessage::decode(request)
+            .map_err(|why| format!("ERR invalid search: {why}"))?
+        {
+            SearchMessage::Slice { id, offset } => {
+                let slice = self.long_replies.slice(id, offset);
+                return slice.ok_or_else(|| "ERR a node has dropped the rest of its reply".into());
+            }
+            SearchMessage::Confirm { index, id } => {
+                self.await_definition(index, id).await.map(|()| Vec::new())
+            }
             SearchMessage::Refresh => self.refresh().await.map(|()| Vec::new()),
             SearchMessage::Cursor { index, id, action, protocol } => {
                 let mut out = Reply::new(protocol);
@@ -126,7 +186,8 @@ impl SearchService {
                 let rows: usize = answers.parts.iter().map(|part| part.row_count()).sum();
                 Ok(run_by_size(rows, INLINE_ROWS_MAX, || answers.encode()))
             }
-        }
+        };
+        whole.map(|reply| self.long_replies.begin(reply))
     }
 }
 

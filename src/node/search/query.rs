@@ -60,7 +60,7 @@ pub(super) struct Query {
     pub(super) definition: Arc<IndexDefinition>,
     pub(super) request: IndexRequest,
     args: Vec<Vec<u8>>,
-    source: QuerySource,
+    pub(super) source: QuerySource,
     /// FT.INFO does not wait for an index to be built.
     pub(super) reports_progress: bool,
     /// For each source, and for the reply. Waiting for an index to be built does not count.

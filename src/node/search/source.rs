@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
+
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::task::spawn_blocking;
@@ -13,13 +15,13 @@ use kvorum_runtime::thread::run_parallel;
 use kvorum_runtime::time::{Instant, sleep, timeout};
 use kvorum_search::document::StoredDocument;
 use kvorum_search::error::SearchError;
-use kvorum_search::scope::QueryScope;
+use kvorum_search::scope::{HashFields, QueryScope};
 use kvorum_storage::store::Store;
 
 use super::SearchService;
 use super::message::{Answers, Delay};
-use super::query::{Query, TIMED_OUT};
-use super::store_index::StoreIndex;
+use super::query::{Query, QuerySource, TIMED_OUT};
+use super::store_index::{IndexState, StoreIndex};
 use crate::request::group::LinearGroup;
 
 /// A query does so many steps of its index's work itself, before it waits for the indexer.
@@ -37,13 +39,25 @@ struct IndexScope<'a> {
     threads: usize,
 }
 
+/// A query's hold on an index.
+enum IndexLock {
+    Current(OwnedRwLockReadGuard<IndexState>),
+    /// The query does some of the index's work first.
+    Behind(OwnedRwLockWriteGuard<IndexState>),
+}
+
 impl QueryScope for IndexScope<'_> {
     fn vnodes(&self) -> &[VnodeId] {
         self.vnodes
     }
 
-    fn load(&self, vnode: VnodeId, key: &[u8]) -> Result<Option<StoredDocument>, SearchError> {
-        self.index.load(vnode, key).map_err(|why| SearchError(unreadable(&why.to_string())))
+    fn load(
+        &self,
+        vnode: VnodeId,
+        key: &[u8],
+        fields: HashFields<'_>,
+    ) -> Result<Option<StoredDocument>, SearchError> {
+        self.index.load(vnode, key, fields).map_err(|why| SearchError(unreadable(&why.to_string())))
     }
 
     fn check_deadline(&self) -> Result<(), SearchError> {
@@ -80,7 +94,16 @@ impl SearchService {
         query: &Arc<Query>,
         vnodes: Vec<VnodeId>,
     ) -> Result<Answers, String> {
-        let executor = &self.executor;
+        let (executor, cluster) = (&self.executor, &self.executor.cluster);
+        // Without R replicas, another node may be acknowledging writes that this one misses.
+        let lacks_quorum = |&vnode: &VnodeId| {
+            let r = cluster.strictest_at(vnode).r.min(cluster.routes.replicas(vnode).len() as u8);
+            cluster.routes.route(vnode).eligible < r
+        };
+        if query.source == QuerySource::Coordinators && vnodes.iter().any(lacks_quorum) {
+            let line = "NOQUORUM some keys of the index have fewer than R reachable replicas";
+            return Ok(Answers::unavailable(vnodes, line.into()));
+        }
         if self.is_whole(&vnodes) {
             let answers = self.run_on_store(query, &executor.engine.store, &vnodes).await?;
             if self.is_whole(&vnodes) {
@@ -152,42 +175,59 @@ impl SearchService {
         (index, vnodes): (&Arc<StoreIndex>, &[VnodeId]),
         (mark, may_catch_up): (u64, bool),
     ) -> Result<Answers, String> {
-        let turn = timeout(query.timeout, self.turns.clone().acquire_owned())
-            .await
-            .map_err(|_| TIMED_OUT)?;
-        let index = index.clone();
-        let (query, vnodes, threads) = (query.clone(), vnodes.to_vec(), self.scan_threads);
+        let (index, vnodes, now) = (index.clone(), vnodes.to_vec(), index.now());
+        // Keys may expire all the time, so the indexer alone may never have reached the present.
+        let may_catch_up = may_catch_up || index.is_current(mark, UnixMs(0));
+        let is_behind = !index.is_current(mark, now);
+        let must_step = is_behind && may_catch_up || index.has_time_gone_back();
+        if !must_step && let Some(delay) = delay_of(query, &index, (mark, now)) {
+            return Ok(Answers { left: vnodes, delay, ..Answers::default() });
+        }
+        let (query, threads) = (query.clone(), self.scan_threads);
+        let (deadline, state) = (Instant::after(query.timeout), index.state.clone());
+        // The turn comes last, so that queries which wait for one index keep none from the others.
+        let admitted = timeout(query.timeout, async {
+            let lock = match must_step {
+                true => IndexLock::Behind(state.write_owned().await),
+                false => IndexLock::Current(state.read_owned().await),
+            };
+            (lock, self.turns.clone().acquire_owned().await)
+        });
+        let (lock, turn) = admitted.await.map_err(|_| TIMED_OUT)?;
         let ran = spawn_blocking(move || {
-            let (_turn, steps) = (turn, if may_catch_up { CATCH_UP_STEPS_MAX } else { 0 });
-            if let Some(delay) = catch_up(&index, mark, steps)?
-                && !(query.reports_progress && index.built_share() < 1.0)
-            {
+            let (_turn, state) = match lock {
+                IndexLock::Current(state) => (turn, state),
+                IndexLock::Behind(mut state) => {
+                    index.check_clock(&mut state);
+                    for _ in (0..CATCH_UP_STEPS_MAX).take_while(|_| !index.is_current(mark, now)) {
+                        index.step(&mut state).map_err(|why| unreadable(&why.to_string()))?;
+                    }
+                    (turn, state.downgrade())
+                }
+            };
+            if let Some(delay) = delay_of(&query, &index, (mark, now)) {
                 return Ok(Answers { left: vnodes, delay, ..Answers::default() });
             }
-            let (built_share, locked) = (index.built_share(), index.index.read());
             index.read_error(&vnodes).map_or(Ok(()), |why| Err(unreadable(&why)))?;
-            let deadline = Instant::after(query.timeout);
             let scope = IndexScope { index: &index, vnodes: &vnodes, deadline, threads };
-            let part = query.request.run(&locked, &scope).map_err(|why| why.0)?;
-            Ok(Answers { parts: vec![part], built_share, ..Answers::default() })
+            let part = query.request.run(&state.index, &scope).map_err(|why| why.0)?;
+            Ok(Answers {
+                parts: vec![part],
+                built_share: index.built_share(),
+                ..Answers::default()
+            })
         });
         ran.await.map_err(|why| format!("ERR the query has failed: {why}"))?
     }
 }
 
-/// Does up to `steps` of an index's work. Returns why it is not current yet, if it is not.
-fn catch_up(index: &StoreIndex, mark: u64, steps: usize) -> Result<Option<Delay>, String> {
-    index.check_clock();
-    let now = index.now();
-    // Keys may expire all the time, so the indexer alone may never have reached the present.
-    let steps = if index.is_current(mark, UnixMs(0)) { CATCH_UP_STEPS_MAX } else { steps };
-    for _ in (0..steps).take_while(|_| !index.is_current(mark, now)) {
-        index.step().map_err(|why| unreadable(&why.to_string()))?;
-    }
+/// Why `query` cannot run yet, if the index lacks a write up to `mark` or an expiry up to `now`.
+fn delay_of(query: &Query, index: &StoreIndex, (mark, now): (u64, UnixMs)) -> Option<Delay> {
     let line = match index.built_share() {
-        _ if index.is_current(mark, now) => return Ok(None),
+        _ if index.is_current(mark, now) => return None,
         1.0 => "TRYAGAIN the index is behind the writes".into(),
+        _ if query.reports_progress => return None,
         share => format!("TRYAGAIN the index is being built: {:.0} % done", 100.0 * share),
     };
-    Ok(Some(Delay { is_building: true, line }))
+    Some(Delay { is_building: true, line })
 }

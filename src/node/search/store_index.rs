@@ -3,7 +3,7 @@
 //! ```text
 //!  changed keys ───┐
 //!  elapsed TTLs ───┼─► backlog ─► read the key ─► parse ─► index
-//!  the first scan ─┘              (vnode's lock)  (none)   (index's lock)
+//!  the first scan ─┘              (vnode's lock)
 //! ```
 //!
 //! Invariant: once the scan has ended, the index has every write up to the `applied` mark, except
@@ -12,23 +12,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use tokio::sync::RwLock;
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_ring::database::name_of;
-use kvorum_runtime::lock::{Mutex, RwLock};
+use kvorum_runtime::lock::Mutex;
 use kvorum_runtime::time::Instant;
 use kvorum_search::document::StoredDocument;
 use kvorum_search::index::{ParsedDocument, SearchIndex};
+use kvorum_search::scope::HashFields;
 use kvorum_storage::store::Store;
 use kvorum_storage::store::derived_read::ScanPosition;
 
 use super::change_queue::{ChangeQueue, NAME_OVERHEAD};
 use super::coverage::Coverage;
-use super::document_reader::{HashFields, read_key};
+use super::document_reader::read_key;
 use crate::common::clock;
 use crate::engine::index_memory::IndexMemory;
 
@@ -56,6 +59,13 @@ struct Backlog {
     position: ScanPosition,
 }
 
+/// What a step changes.
+#[derive(Debug)]
+pub(super) struct IndexState {
+    pub(super) index: SearchIndex,
+    backlog: Backlog,
+}
+
 /// An index, and its way to the store.
 #[derive(Debug)]
 pub(super) struct StoreIndex {
@@ -67,9 +77,10 @@ pub(super) struct StoreIndex {
     /// Whether the store is a group's, which has its own time.
     is_of_group: bool,
     changes: Arc<ChangeQueue>,
-    /// It is locked before any other lock.
-    backlog: Mutex<Backlog>,
-    pub(super) index: RwLock<SearchIndex>,
+    /// It is locked before any other lock. A query may hold it for long, so no thread waits for it.
+    pub(super) state: Arc<RwLock<IndexState>>,
+    /// Whether queries had that lock when the indexer last wanted it.
+    pub(super) is_held: AtomicBool,
     /// How many of the vnodes the scan has passed, and how many of those have been read.
     scanned: AtomicUsize,
     built: AtomicUsize,
@@ -97,8 +108,9 @@ impl StoreIndex {
         (store, is_of_group): (&Arc<Store>, bool),
         memory: Arc<IndexMemory>,
     ) -> StoreIndex {
+        let index = SearchIndex::new(coverage.definition.clone(), store.seed().0);
         StoreIndex {
-            index: RwLock::new(SearchIndex::new(coverage.definition.clone(), store.seed().0)),
+            state: Arc::new(RwLock::new(IndexState { index, backlog: Backlog::default() })),
             changes: Arc::new(ChangeQueue::new(coverage.clone())),
             store: Arc::downgrade(store),
             next_due_ms: u64::MAX.into(),
@@ -106,7 +118,7 @@ impl StoreIndex {
             vnodes,
             is_of_group,
             memory,
-            backlog: Mutex::default(),
+            is_held: AtomicBool::default(),
             scanned: AtomicUsize::default(),
             built: AtomicUsize::default(),
             applied: AtomicU64::default(),
@@ -141,13 +153,19 @@ impl StoreIndex {
 
     /// Whether it has the writes up to `mark`, and nothing that has expired by `now`.
     pub(super) fn is_current(&self, mark: u64, now: UnixMs) -> bool {
-        self.built.load(Ordering::Acquire) == self.vnodes.len()
-            && self.applied.load(Ordering::Acquire) >= mark
+        self.built.load(Ordering::Acquire) == self.vnodes.len() && self.has_applied(mark, now)
+    }
+
+    fn has_applied(&self, mark: u64, now: UnixMs) -> bool {
+        self.applied.load(Ordering::Acquire) >= mark
             && self.next_due_ms.load(Ordering::Acquire) > now.0
     }
 
+    /// Whether a step would get anywhere.
     pub(super) fn has_work(&self) -> bool {
-        self.store.strong_count() > 0 && !self.is_current(self.mark(), self.now())
+        let can_build = self.backlog_keys.load(Ordering::Relaxed) > 0
+            || self.built_share() < 1.0 && !self.memory.is_exceeded();
+        self.store.strong_count() > 0 && (can_build || !self.has_applied(self.mark(), self.now()))
     }
 
     /// About how long it needs for the changes so far. The rest of a scan does not count.
@@ -156,12 +174,15 @@ impl StoreIndex {
         Duration::from_nanos(self.key_time_ns.load(Ordering::Relaxed).saturating_mul(keys as u64))
     }
 
-    /// Scans again if the time has gone back, so that keys which had expired are visible. A group's
-    /// time must have been advanced.
-    pub(super) fn check_clock(&self) {
-        if self.expired_ms.load(Ordering::Acquire) > self.now().0 + CLOCK_STEP_MAX_MS {
-            let mut backlog = self.backlog.lock();
-            backlog.position = ScanPosition::default();
+    /// Whether keys that had expired are visible again. A group's time must have been advanced.
+    pub(super) fn has_time_gone_back(&self) -> bool {
+        self.expired_ms.load(Ordering::Acquire) > self.now().0 + CLOCK_STEP_MAX_MS
+    }
+
+    /// Scans again if so.
+    pub(super) fn check_clock(&self, state: &mut IndexState) {
+        if self.has_time_gone_back() {
+            state.backlog.position = ScanPosition::default();
             self.scanned.store(0, Ordering::Release);
             self.built.store(0, Ordering::Release);
             self.expired_ms.store(0, Ordering::Release);
@@ -183,9 +204,14 @@ impl StoreIndex {
     }
 
     /// The current state of a key in the index.
-    pub(super) fn load(&self, vnode: VnodeId, name: &[u8]) -> io::Result<Option<StoredDocument>> {
+    pub(super) fn load(
+        &self,
+        vnode: VnodeId,
+        name: &[u8],
+        fields: HashFields<'_>,
+    ) -> io::Result<Option<StoredDocument>> {
         let store = self.store.upgrade().ok_or_else(closed)?;
-        let wanted = (&*self.coverage.definition, HashFields::All);
+        let wanted = (&*self.coverage.definition, fields);
         Ok(read_key(&store, (vnode, &self.coverage.stored(name)), wanted, self.now())?.document)
     }
 
@@ -193,24 +219,22 @@ impl StoreIndex {
     ///
     /// # Errors
     /// The scan cannot go on. A later step tries again.
-    pub(super) fn step(&self) -> io::Result<()> {
-        let (store, backlog) =
-            (self.store.upgrade().ok_or_else(closed)?, &mut *self.backlog.lock());
-        let refilled = if backlog.keys.is_empty() { self.refill(&store, backlog) } else { Ok(()) };
+    pub(super) fn step(&self, state: &mut IndexState) -> io::Result<()> {
+        let store = self.store.upgrade().ok_or_else(closed)?;
+        let refilled =
+            if state.backlog.keys.is_empty() { self.refill(&store, state) } else { Ok(()) };
+        let IndexState { index, backlog } = state;
         let (first, now) = (backlog.keys.len().saturating_sub(STEP_KEYS), self.now());
         let (keys, began) = (&backlog.keys[first..], Instant::now());
-        let documents = Vec::from_iter(keys.iter().map(|key| self.read(&store, key, now)));
-        // The wait for a long query is no work.
-        let (read_time, mut index, locked) = (began.elapsed(), self.index.write(), Instant::now());
-        for (key, document) in keys.iter().zip(documents) {
-            // Under the index's lock, so that a search finds either the document or the error.
+        for key in keys {
+            let document = self.read(&store, key, now);
             match &document {
                 Ok(_) => self.unreadable.lock().remove(key),
                 Err(why) => self.unreadable.lock().insert(key.clone(), why.to_string()),
             };
             index.set(name_of(&key.1), document.ok().flatten());
         }
-        if let Some(time) = (read_time + locked.elapsed()).checked_div(keys.len() as u32) {
+        if let Some(time) = began.elapsed().checked_div(keys.len() as u32) {
             let average_ns = self.key_time_ns.load(Ordering::Relaxed);
             let average_ns = (15 * average_ns + time.as_nanos() as u64) / 16;
             self.key_time_ns.store(average_ns, Ordering::Relaxed);
@@ -234,17 +258,18 @@ impl StoreIndex {
         refilled
     }
 
-    fn refill(&self, store: &Store, backlog: &mut Backlog) -> io::Result<()> {
+    fn refill(&self, store: &Store, state: &mut IndexState) -> io::Result<()> {
+        let IndexState { index, backlog } = state;
         let (changes, keys, now);
         (changes, backlog.mark) = self.changes.take();
         (keys, now) = (&mut backlog.keys, self.now());
         for vnode in changes.cleared {
-            self.index.write().clear_vnode(vnode);
+            index.clear_vnode(vnode);
         }
         for (vnode, names) in changes.names {
             keys.extend(names.into_iter().map(|name| (vnode, name)));
         }
-        let due = self.index.read().due_keys(now, REFILL_KEYS).into_iter();
+        let due = index.due_keys(now, REFILL_KEYS).into_iter();
         keys.extend(due.map(|(vnode, name)| (vnode, self.coverage.stored(&name).to_vec())));
         let mut hidden = self.hidden.lock();
         while hidden.first().is_some_and(|(at, _)| *at <= now) {
@@ -257,10 +282,12 @@ impl StoreIndex {
         scanned
     }
 
-    /// Passes as many keys as have changed, so that writers do not starve the scan.
+    /// Passes as many keys as have changed, so that writers do not starve the scan. It pauses
+    /// while the indexes are too large, until a cache has evicted keys for them.
     fn scan(&self, store: &Store, backlog: &mut Backlog) -> io::Result<()> {
         let mut keys_left = backlog.keys.len().max(REFILL_KEYS);
         while keys_left > 0
+            && !self.memory.is_exceeded()
             && let Some(&vnode) = self.vnodes.get(self.scanned.load(Ordering::Acquire))
         {
             store.subscribe(vnode, self.changes.clone());
@@ -282,7 +309,8 @@ impl StoreIndex {
         now: UnixMs,
     ) -> io::Result<Option<ParsedDocument>> {
         let definition = &*self.coverage.definition;
-        let state = read_key(store, (key.0, &key.1), (definition, HashFields::Indexed), now)?;
+        let state =
+            read_key(store, (key.0, &key.1), (definition, HashFields::SchemaAnd(&[])), now)?;
         if state.has_expired_part {
             self.expired_ms.fetch_max(now.0, Ordering::AcqRel);
         }

@@ -44,7 +44,7 @@ use crate::index::SearchIndex;
 use crate::query::Query;
 use crate::query::options::QueryOptions;
 use crate::request::ReplyContext;
-use crate::scope::QueryScope;
+use crate::scope::{HashFields, QueryScope};
 use crate::text::fold_case;
 use crate::work_meter::WorkMeter;
 
@@ -127,7 +127,13 @@ impl AggregateRequest {
         let meter = WorkMeter::new(scope);
         let score_use = if self.adds_scores { ScoreUse::Reply } else { ScoreUse::None };
         let matches = Matches::find(&self.query, index, &meter, score_use)?;
-        let total = matches.load_first(wanted, SortKey::Score, false, &mut keep)?;
+        let paths = Vec::from_iter(self.plan.sources.iter().filter_map(SlotSource::path));
+        let fields = if self.plan.returns_all_fields {
+            HashFields::All
+        } else {
+            HashFields::SchemaAnd(&paths)
+        };
+        let total = matches.load_first(wanted, SortKey::Score, false, (fields, &mut keep))?;
         if let Some(first) = arrangement {
             cut(&mut hits, first, &mut budget)?;
         }

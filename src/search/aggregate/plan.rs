@@ -38,6 +38,20 @@ pub(super) enum SlotSource {
     HashText(Vec<u8>),
 }
 
+impl SlotSource {
+    /// What it reads of the document.
+    pub(super) fn path(&self) -> Option<&[u8]> {
+        match self {
+            SlotSource::Stored(field) | SlotSource::Folded(field) => field.path(),
+            SlotSource::HashText(name) => Some(name),
+            SlotSource::Computed
+            | SlotSource::Key
+            | SlotSource::Score
+            | SlotSource::Distance(_) => None,
+        }
+    }
+}
+
 /// What the sources load, and what the client's node does with it.
 #[derive(Default, Debug)]
 pub(super) struct AggregatePlan {

@@ -30,7 +30,7 @@ use self::id_table::IdTable;
 use self::ordered_index::OrderedIndex;
 use self::tag_index::TagIndex;
 use self::text_index::TextIndex;
-use crate::content::ContentReader;
+use crate::content::{ContentReader, Found};
 use crate::definition::{FieldKind, IndexDefinition, KeyType};
 use crate::document::{Content, DocumentStamp, StoredDocument};
 use crate::error::SearchError;
@@ -114,7 +114,13 @@ impl ParsedDocument {
             if !field.is_searchable && !field.is_sortable {
                 return Ok(None);
             }
-            let parsed = reader.read(&field.path, |it| ParsedField::new(definition, field, &it));
+            let parse = |found: Found<'_>| ParsedField::new(definition, field, &found);
+            let parsed = match key_type {
+                KeyType::Hash => reader.read(&field.path, parse),
+                // Each path may take the work that JSON.GET allows it, however many there are.
+                KeyType::Json => ContentReader::new(&document.content, &WorkBudget::default())
+                    .read(&field.path, parse),
+            };
             parsed.map_err(|error| IndexingFailure { field: position, error })
         });
         Some(ParsedDocument { stamp: document.stamp, fields: fields.collect() })

@@ -14,7 +14,7 @@ use crate::document::{Content, DocumentStamp, StoredDocument};
 use crate::error::SearchError;
 use crate::index::{ParsedDocument, SearchIndex};
 use crate::request::{IndexRequest, PartialResult, ReplyContext};
-use crate::scope::QueryScope;
+use crate::scope::{HashFields, QueryScope};
 
 const VNODES: u16 = 12;
 
@@ -163,10 +163,22 @@ impl QueryScope for SourceScope<'_> {
         &self.vnodes
     }
 
-    fn load(&self, vnode: VnodeId, key: &[u8]) -> Result<Option<StoredDocument>, SearchError> {
+    fn load(
+        &self,
+        vnode: VnodeId,
+        key: &[u8],
+        fields: HashFields<'_>,
+    ) -> Result<Option<StoredDocument>, SearchError> {
         assert!(vnode == vnode_of(key) && self.vnodes.contains(&vnode));
         self.store.loads.fetch_add(1, Ordering::Relaxed);
-        Ok(self.store.keys.get(key).cloned())
+        let mut document = self.store.keys.get(key).cloned();
+        if let HashFields::SchemaAnd(others) = fields
+            && let Some(StoredDocument { content: Content::Hash(stored), .. }) = &mut document
+        {
+            let paths = || self.store.indexes[0].definition.paths().chain(others.iter().copied());
+            stored.retain(|(name, _)| paths().any(|path| path == name));
+        }
+        Ok(document)
     }
 
     fn check_deadline(&self) -> Result<(), SearchError> {

@@ -10,7 +10,7 @@ use roaring::RoaringBitmap;
 
 use crate::document::StoredDocument;
 use crate::error::SearchError;
-use crate::scope::QueryScope;
+use crate::scope::{HashFields, QueryScope};
 use crate::vector::column::VectorColumn;
 use crate::vector::distance::compare_distances;
 use crate::vector::spec::VectorSpec;
@@ -30,7 +30,12 @@ impl QueryScope for ScanScope {
         &[]
     }
 
-    fn load(&self, _: VnodeId, _: &[u8]) -> Result<Option<StoredDocument>, SearchError> {
+    fn load(
+        &self,
+        _: VnodeId,
+        _: &[u8],
+        _: HashFields<'_>,
+    ) -> Result<Option<StoredDocument>, SearchError> {
         Ok(None)
     }
 

@@ -10,9 +10,9 @@ use kvorum_command::spec::handler::Search;
 use kvorum_command::spec::parse::{is_keyword, parse_i64};
 use kvorum_node::Node;
 use kvorum_node::access::denial_log::{DenialOrigin, DeniedAccess};
-use kvorum_node::search::QuerySource;
 use kvorum_node::search::catalog::CatalogEntry;
 use kvorum_node::search::cursors::CursorAction;
+use kvorum_node::search::query::QuerySource;
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 use kvorum_search::definition::IndexDefinition;
@@ -92,7 +92,7 @@ impl SearchCall {
             return Err("Cannot create index on db != 0".into());
         }
         let words = self.words();
-        self.check_rights(&IndexDefinition::parse(&words[1..]).map_err(|why| why.0)?, false)?;
+        self.check_rights(&IndexDefinition::parse(&words[1..]).map_err(|why| why.0)?, true)?;
         match self.node.search.create(&words[1..]).await? {
             true => Ok(()),
             false => Err("Index already exists".into()),
@@ -112,7 +112,7 @@ impl SearchCall {
         if deletes && self.has_indexes {
             search.list().await?;
         }
-        let entry = self.find(name, deletes).await?;
+        let entry = self.find(name, true).await?;
         // The documents go first, so that a command that has failed can be repeated.
         if deletes {
             search.delete_documents(&entry).await?;

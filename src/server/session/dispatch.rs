@@ -149,6 +149,8 @@ impl Session {
         server.node.cluster.add_keyspace_rings(request, &mut self.writes.rings);
         self.writes.min_w = Some(self.writes.min_w.map_or(w, |least| least.min(w)));
         self.writes.last_sent_after = Some(self.batch.started_at());
+        let search = &server.node.search;
+        self.must_wait_for_indexes |= unlikely!(search.is_behind()) && search.covers(request);
         self.wrote_linear = self.wrote_linear
             || server.node.executor.router.locator.is_linear(request)
             || matches!(request.spec.run, ExecKind::FanOut(_))
@@ -296,7 +298,9 @@ impl Session {
             return false;
         };
         // The writes that one permit covers have the same contract.
-        if request.spec.flags.has(Flag::Write) && unlikely!(self.run.take_new_permit()) {
+        if request.spec.flags.has(Flag::Write)
+            && unlikely!(self.run.take_new_permit() || server.node.search.is_behind())
+        {
             self.record_w(server, request);
         }
         if outcome != ReplyState::Replied {
@@ -354,8 +358,8 @@ impl Session {
         self.record_write(server, request);
         let routes_version = server.node.cluster.version();
         if matches!(spec.run, ExecKind::FanOut(_)) {
-            if let Some(line) = self.take_index_drop_error(spec) {
-                return out.error(line);
+            if self.pending == 0 && self.drops_indexes(server, spec) {
+                return self.flush_with_indexes(server, request);
             }
             // The console shows the whole cluster.
             self.batch.scans_own_slots =
@@ -497,8 +501,11 @@ impl Session {
         if spec.name == "waitaof" && self.may_have_written_linear(server) {
             return true;
         }
-        let is_search =
-            || matches!(unwrapped(spec, args).0.run, ExecKind::Session(SessionCommand::Search(_)));
+        let is_search = || {
+            let spec = unwrapped(spec, args).0;
+            matches!(spec.run, ExecKind::Session(SessionCommand::Search(_)))
+                || self.drops_indexes(server, spec)
+        };
         if !spec.is_key_first && (is_search() || self.may_span_shards(server, spec, args)) {
             return true;
         }

@@ -140,7 +140,8 @@ pub(super) struct Session {
     pub(super) login: Login,
     /// Whether a task answers its last request, such as a change of the users. Later ones wait for the reply.
     pub(super) is_awaiting_task: bool,
-    index_drop: Option<task_reply::IndexDrop>,
+    /// Whether its batch has written to a search index that is behind.
+    must_wait_for_indexes: bool,
     pub(super) quorum_override: QuorumOverride,
     pub(super) readonly: bool,
     /// Whether its commands count as key accesses (off with `CLIENT NO-TOUCH`).
@@ -368,7 +369,7 @@ impl Session {
             role: client.role,
             login: Login::anonymous(server),
             is_awaiting_task: false,
-            index_drop: None,
+            must_wait_for_indexes: false,
             settings,
             quorum_override: QuorumOverride::default(),
             readonly: client.role == ListenerRole::Replica,
@@ -468,9 +469,8 @@ impl Session {
                     .map_err(io::Error::other)?;
                 self.wait_for_subscribers(server).await;
                 server.node.pubsub.throttle_events(&mut self.batch).await;
-                if unlikely!(server.node.search.is_behind())
-                    && self.writes.last_sent_after == Some(self.batch.started_at())
-                {
+                if unlikely!(self.must_wait_for_indexes) {
+                    self.must_wait_for_indexes = false;
                     Box::pin(server.node.search.delay_writer()).await;
                 }
                 if syncing.is_needed(self) {

@@ -68,9 +68,7 @@ impl Session {
         args: &[&[u8]],
     ) -> bool {
         let (spec, args) = unwrapped(spec, args);
-        let ExecKind::Session(command) = spec.run else {
-            return self.must_drop_indexes(server, spec, args);
-        };
+        let ExecKind::Session(command) = spec.run else { return false };
         let may_fetch = match command {
             SessionCommand::Script(_) => !server.node.executor.local.is_single_node(),
             SessionCommand::Function(_) | SessionCommand::Persistence(_) => true,
@@ -288,10 +286,6 @@ pub(crate) fn reads_libraries(spec: &Spec) -> bool {
 
 /// Whether the options of SCRIPT FLUSH are valid.
 pub(crate) fn is_valid_flush(args: &[&[u8]]) -> bool {
-    are_flush_modes(&args[2..])
-}
-
-/// Whether these are the options of a flush of any kind.
-pub(super) fn are_flush_modes(words: &[&[u8]]) -> bool {
-    words.len() <= 1 && words.iter().all(|how| is_keyword(how, "sync") || is_keyword(how, "async"))
+    args.len() <= 3
+        && args[2..].iter().all(|how| is_keyword(how, "sync") || is_keyword(how, "async"))
 }

@@ -1,25 +1,21 @@
-//! Requests that a task answers while their connection waits: the search commands, and the step
-//! before a flush that drops the indexes, as Redis's flush does.
+//! Requests that a task answers while their connection waits: the search commands, and a flush
+//! that drops indexes.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use kvorum_command::spec::handler::FanOutCommand;
 use kvorum_command::spec::{ExecKind, Spec};
-use kvorum_node::common::Submitted;
 use kvorum_node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use kvorum_node::common::{Request, Submitted};
 use kvorum_resp::reply::Reply;
 use kvorum_ring::database::Database;
 use kvorum_runtime::task::spawn;
 
 use super::Session;
 use super::flow_control::ExpectedReply;
-use super::script_fetch::are_flush_modes;
 use crate::Server;
 
 const FAILED: &[u8] = b"-ERR the command has failed; see the node's log\r\n";
-
-/// Set to the error reply if the indexes could not be dropped for a connection's next flush.
-pub(super) type IndexDrop = Arc<OnceLock<String>>;
 
 /// A reserved reply. It is filled when dropped, so that a panic leaves no client waiting.
 struct ReplySlot {
@@ -53,40 +49,29 @@ impl Session {
         self.is_awaiting_task = true;
     }
 
-    /// Whether a request is a flush that must wait until the indexes are dropped, which this starts.
-    pub(super) fn must_drop_indexes(
-        &mut self,
-        server: &Server,
-        spec: &Spec,
-        args: &[&[u8]],
-    ) -> bool {
+    /// Whether a request is a flush that also drops indexes.
+    pub(super) fn drops_indexes(&self, server: &Server, spec: &Spec) -> bool {
         let has_documents = match spec.run {
             ExecKind::FanOut(FanOutCommand::Flush) => true,
             ExecKind::FanOut(FanOutCommand::FlushDb) => self.database == Database::FIRST,
             _ => false,
         };
-        let is_due = has_documents
-            && server.node.search.has_indexes()
-            && self.index_drop.is_none()
-            && !self.multi.is_open()
-            && self.pause_mode.is_none()
-            && are_flush_modes(&args[1..])
-            && self.admit(server, spec, args).is_ok();
-        if is_due && self.pending == 0 {
-            let (search, failure) =
-                (server.node.search.clone(), self.index_drop.insert(Arc::default()).clone());
-            self.reply_from_task(async move {
-                if let Err(line) = search.remove_all().await {
-                    failure.get_or_init(|| line);
-                }
-                Reply::default()
-            });
-        }
-        is_due
+        has_documents && server.node.search.has_indexes()
     }
 
-    /// The error of that step, for its flush.
-    pub(super) fn take_index_drop_error(&mut self, spec: &Spec) -> Option<String> {
-        self.index_drop.take_if(|_| spec.is_flush())?.get().cloned()
+    /// Runs such a flush. No earlier request may be pending.
+    pub(super) fn flush_with_indexes(&mut self, server: &Server, request: &Request<'_>) {
+        let (search, spec, quorum) =
+            (server.node.search.clone(), request.spec, request.quorum_override);
+        let args = Vec::from_iter(request.args.iter().map(|arg| arg.to_vec()));
+        self.reply_from_task(async move {
+            let (args, mut out) =
+                (Vec::from_iter(args.iter().map(Vec::as_slice)), Reply::default());
+            match search.flush((spec, &args), quorum).await {
+                Ok(()) => out.ok(),
+                Err(line) => out.error(line),
+            }
+            out
+        });
     }
 }

@@ -13,7 +13,7 @@ use std::io::{self, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::Requester;
-use crate::indexes::{create_index, describe_index};
+use crate::indexes::{IndexArgs, create_command, create_index, describe_index};
 use crate::key_write::{WriteMode, delete_key};
 use crate::loader::KeyLoader;
 use crate::report::{TransferReport, counted};
@@ -22,6 +22,7 @@ use crate::{about, describe_key, now_ms, printable};
 use kvorum_base::restore_marker::{finishing_command, incomplete_key};
 use kvorum_rdb::decode::ValueOutcome;
 use kvorum_rdb::file::KeyHeader;
+use kvorum_search::definition::IndexDefinition;
 use kvorum_value::view::ValueKind;
 
 use super::catalog::{Catalog, user_name};
@@ -47,6 +48,14 @@ pub struct RestoreScope {
 impl RestoreScope {
     fn is_whole(&self) -> bool {
         self.prefixes.is_empty()
+    }
+
+    /// Whether it has all keys of an index.
+    fn has_index(&self, args: &IndexArgs) -> bool {
+        let is_inside = |covered: &Vec<u8>| self.prefixes.iter().any(|it| covered.starts_with(it));
+        self.is_whole()
+            || IndexDefinition::parse(&create_command(args)[1..])
+                .is_ok_and(|index| index.prefixes().iter().all(is_inside))
     }
 }
 
@@ -251,7 +260,7 @@ impl<'a> Restore<'a> {
             report.remark("warning: the earlier restore with --overwrite is still unfinished");
             return Ok(());
         }
-        for args in catalog.indexes.iter().filter(|_| self.scope.is_whole()) {
+        for args in catalog.indexes.iter().filter(|args| self.scope.has_index(args)) {
             let index = describe_index(&args[0]);
             match create_index(self.target, args)? {
                 Ok(true) => report.remark(format!("{index} is being built")),

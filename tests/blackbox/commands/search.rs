@@ -86,9 +86,10 @@ fn user_needs_every_prefix_of_an_index() {
     assert!(run(admin, "ACL LOG 1").text().contains("note:*"));
     run(admin, "ACL SETUSER u resetkeys ~doc:* %R~n*");
     assert_eq!(run(client, COUNT), total(1));
-    assert!(error_of(client, "FT.CREATE all SCHEMA kind TAG").starts_with("NOPERM"));
-    assert!(error_of(client, "FT.DROPINDEX docs DD").starts_with("NOPERM"));
-    assert!(error_of(client, "FLUSHALL").starts_with("NOPERM"));
+    for words in ["FT.CREATE notes PREFIX 1 note: SCHEMA kind TAG", "FT.DROPINDEX docs", "FLUSHALL"]
+    {
+        assert!(error_of(client, words).starts_with("NOPERM"), "{words}");
+    }
     assert_eq!(run(admin, COUNT), total(1));
 }
 
@@ -210,4 +211,66 @@ fn writer_that_outruns_the_indexes_waits_and_is_then_found() {
         if delays(client) == "0" { Err(format!("{written} written")) } else { Ok(()) }
     });
     assert_eq!(run(client, COUNT), total(written as i64));
+}
+
+#[test]
+fn cache_evicts_for_an_index_that_is_created_after_its_keys() {
+    let limit = "--maxmemory 16mb --maxmemory-policy allkeys-lru";
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args(limit));
+    let client = &mut cluster.client(1);
+    fill(client, 0..5_000, ("kind", 2_000));
+    run(client, "FT.CREATE docs SCHEMA kind AS a TAG kind AS b TAG kind AS c TAG");
+    until("the index has the keys that are left", WITHIN, || {
+        match (run(client, COUNT), run(client, "DBSIZE")) {
+            (found, Value::Integer(keys @ 500..5_000)) if found == total(keys) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+#[test]
+fn slow_query_delays_only_its_own_index_and_no_search_beyond_its_timeout() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1));
+    let (client, slow) = (&mut cluster.client(1), &mut cluster.client(1));
+    run(client, "FT.CREATE docs PREFIX 1 doc: SCHEMA body TEXT");
+    run(client, "FT.CREATE other PREFIX 1 other: SCHEMA kind TAG");
+    fill(client, 0..50_000, ("body", 12));
+    run(client, COUNT);
+    let words = Vec::from_iter((0..20_000).map(|nth| format!("%%%{nth:012}%%%")));
+    slow.send(&["FT.SEARCH", "docs", &words.join("|"), "TIMEOUT", "50000"]).expect("sent");
+    until("the query holds its index", WITHIN, || {
+        run(client, "HSET doc:new body word");
+        match client.run(&format!("{COUNT} TIMEOUT 200")).expect("a reply") {
+            Value::Error(line) if line == "Timeout limit was reached" => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        }
+    });
+    let mut waiting = Vec::from_iter((0..40).map(|_| cluster.client(1)));
+    waiting.iter_mut().for_each(|it| it.send(&["FT.SEARCH", "docs", "*"]).expect("sent"));
+    run(client, "HSET other:1 kind a");
+    assert_eq!(run(client, "FT.SEARCH other * LIMIT 0 0 TIMEOUT 5000"), total(1));
+}
+
+#[test]
+fn large_document_is_indexed_by_each_of_many_paths() {
+    let cluster = Cluster::start(1, 1, 1, 1);
+    let client = &mut cluster.client(1);
+    let schema = String::from_iter((0..200).map(|nth| format!(" $.n{nth} AS n{nth} NUMERIC")));
+    run(client, &format!("FT.CREATE docs ON JSON SCHEMA{schema}"));
+    let numbers = String::from_iter((0..200).map(|nth| format!(r#","n{nth}":{nth}"#)));
+    let filler = r#"{"a":[1]},"#.repeat(130_000);
+    run(client, &format!(r#"JSON.SET doc $ {{"filler":[{filler}0]{numbers}}}"#));
+    let query = ["FT.SEARCH", "docs", "@n199:[199 199]", "LIMIT", "0", "0"];
+    assert_eq!(client.call(&query).expect("a reply"), total(1));
+}
+
+#[test]
+fn result_of_many_slices_arrives_whole_through_each_node() {
+    let cluster = Cluster::start(3, 3, 2, 2);
+    run(&mut cluster.client(1), CREATE);
+    assert_eq!(fill(&mut cluster.client(1), 0..600, ("body", 10_000)), 600);
+    let [first, others @ ..] =
+        [1, 2, 3].map(|node| run(&mut cluster.client(node), "FT.SEARCH docs * LIMIT 0 1000"));
+    assert!(matches!(&first, Value::Array(items) if items.len() == 1_201));
+    assert!(others.iter().all(|other| *other == first));
 }

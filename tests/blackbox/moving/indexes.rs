@@ -35,6 +35,12 @@ fn restore_brings_back_the_indexes_of_a_backup_and_of_a_round() {
         assert!(succeed(&cluster, &["restore", source]).contains("index \"docs\" is being built"));
         assert_is_searchable(&cluster);
     }
+    for (prefix, has_index) in [("doc:1", false), ("do", true)] {
+        run_all(&mut cluster.client(3), "FLUSHALL");
+        let output = succeed(&cluster, &["restore", file, "--prefix", prefix]);
+        assert_eq!(output.contains("index \"docs\" is being built"), has_index, "{output}");
+    }
+    assert_is_searchable(&cluster);
 }
 
 #[test]
