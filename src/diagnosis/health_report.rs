@@ -16,7 +16,7 @@
 //!  │ holders of the upgrade: v × u16 │ has taken its final step u8 │ outsiders: v × u16
 //!  │ directory is gone u8 │ has a busy script u8 │ is at maxclients u8 │ v × client setting s
 //!  │ seconds since the last round of a backup + 1 v │ the same of an export v
-//!  │ freed search indexes v
+//!  │ freed search indexes v │ bytes of search indexes v
 //! ```
 //!
 //! `v` is a varint, and `s` a string with its length, which is 0 for none. Further bytes are
@@ -122,6 +122,7 @@ pub struct HealthReport {
     pub round_ages_s: [Option<u64>; 2],
     /// The search indexes that it has freed because they do not fit in `maxmemory`.
     pub freed_indexes: u64,
+    pub index_bytes: u64,
     /// The systemd unit that runs it.
     pub systemd_unit: Option<String>,
 }
@@ -226,6 +227,7 @@ impl HealthReport {
         put_texts(&self.client_settings, &mut out);
         self.round_ages_s.iter().for_each(|age| out.put_varint(age.map_or(0, |age| age + 1)));
         out.put_varint(self.freed_indexes);
+        out.put_varint(self.index_bytes);
         out
     }
 
@@ -286,6 +288,7 @@ impl HealthReport {
                 false => [at.varint()?.checked_sub(1), at.varint()?.checked_sub(1)],
             },
             freed_indexes: if at.is_empty() { 0 } else { at.varint()? },
+            index_bytes: if at.is_empty() { 0 } else { at.varint()? },
         })
     }
 }
@@ -402,6 +405,7 @@ mod tests {
             scrub_age_hours: Some(0),
             round_ages_s: [Some(0), None],
             freed_indexes: 2,
+            index_bytes: 7,
             is_low_on_space: true,
             log_bytes: 9,
             page_file_bytes: 8,

@@ -263,7 +263,17 @@ impl NodeHealth<'_> {
     fn memory_full(&self) -> Option<Problem> {
         let outages = reported(self.facts, [self.report], RejectionCause::Maxmemory);
         let limit = |report: &HealthReport| report.maxmemory;
-        self.limit_reached(("maxmemory", limit), self.member.usage.memory, outages)
+        let problem =
+            self.limit_reached(("maxmemory", limit), self.member.usage.memory, outages)?;
+        if self.report.index_bytes <= self.report.maxmemory / 2 {
+            return Some(problem);
+        }
+        let size = format_bytes(self.report.index_bytes);
+        let text = format!(
+            "Or drop a search index with FT.DROPINDEX: they take {size}, and may take half of the \
+             limit. To list them:"
+        );
+        Some(problem.step(text, [self.redis_cli("FT._LIST")]))
     }
 
     /// The limit is raised on all nodes, because a low one would stop the writes again.

@@ -222,6 +222,16 @@ fn index_that_was_freed_for_lack_of_memory_is_reported() {
 }
 
 #[test]
+fn indexes_that_stop_the_writes_are_named() {
+    let mut facts = three();
+    let (cause, own) = (RejectionCause::Maxmemory, report(&mut facts, 1));
+    own.rejections =
+        vec![KeyspaceRejection { prefix: Vec::new(), cause, includes_reads: false, vnodes: 4 }];
+    (own.maxmemory, own.index_bytes) = (10 << 20, 6 << 20);
+    assert_eq!(commands(&facts).last().unwrap(), "redis-cli -h h -p 1 FT._LIST");
+}
+
+#[test]
 fn member_without_a_report_is_not_taken_for_healthy() {
     let mut facts = three();
     facts.members[0].report = None;

@@ -38,6 +38,8 @@ pub struct ReplyContext<'a> {
     pub indexed_share: f64,
     /// The cursors of this index.
     pub open_cursors: usize,
+    /// The bytes that an aggregation may take.
+    pub memory_max: usize,
     /// Fails once the request's time is over.
     pub check_deadline: &'a dyn Fn() -> Result<(), SearchError>,
 }

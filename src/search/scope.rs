@@ -5,6 +5,9 @@ use kvorum_base::id::VnodeId;
 use crate::document::StoredDocument;
 use crate::error::SearchError;
 
+/// The bytes that the results of a query may take on a node with plenty of memory.
+pub const RESULTS_SIZE_MAX: usize = 512 << 20;
+
 /// The fields of a hash that a query reads. The others are not copied, however large they are.
 #[derive(Clone, Copy, Debug)]
 pub enum HashFields<'a> {
@@ -35,6 +38,11 @@ pub trait QueryScope: Sync {
     /// # Errors
     /// The query's time is over.
     fn check_deadline(&self) -> Result<(), SearchError>;
+
+    /// The bytes that its results may take.
+    fn memory_max(&self) -> usize {
+        RESULTS_SIZE_MAX
+    }
 
     /// How many threads a long scan may use.
     fn threads(&self) -> usize;

@@ -23,9 +23,6 @@ use crate::work_meter::WorkMeter;
 const RESULTS_MAX: usize = 1_000_000;
 const RETURNED_FIELDS_MAX: usize = 4_096;
 
-/// Bytes of the hits of one source.
-const PART_SIZE_MAX: usize = 512 << 20;
-
 const UNSUPPORTED_OPTIONS: [&str; 15] = [
     "FILTER",
     "GEOFILTER",
@@ -158,14 +155,14 @@ impl SearchRequest {
         };
         let meter = WorkMeter::new(scope);
         let matches = Matches::find(&self.query, index, &meter, score_use)?;
-        let (mut hits, mut size) = (Vec::new(), 0);
+        let (mut hits, mut size, size_max) = (Vec::new(), 0, scope.memory_max());
         let mut keep = |hit, content: Content| {
             let fields = self.projection.as_ref().map_or(0, |it| it.fields.len());
             meter.spend(fields * (8 + content.size() / 64))?;
-            let hit = self.project(hit, content)?;
+            let hit = self.project(hit, content, size_max)?;
             size += hit.memory();
             hits.push(hit);
-            if size > PART_SIZE_MAX { Err(too_large()) } else { Ok(()) }
+            if size > size_max { Err(too_large(size_max)) } else { Ok(()) }
         };
         let returned = self.projection.iter().flat_map(|it| &it.fields);
         let paths = Vec::from_iter(returned.filter_map(|(_, source)| match source {
@@ -197,7 +194,12 @@ impl SearchRequest {
         }
     }
 
-    fn project(&self, hit: Hit, content: Content) -> Result<SearchHit, SearchError> {
+    fn project(
+        &self,
+        hit: Hit,
+        content: Content,
+        size_max: usize,
+    ) -> Result<SearchHit, SearchError> {
         let sort_value = match self.sort_key {
             SortKey::Score => FieldValue::Number(-hit.score),
             SortKey::Distance(position) => {
@@ -207,7 +209,8 @@ impl SearchRequest {
                 stored_sort_value(&self.query.definition.fields[position], &content)
             }
         };
-        let fields = self.projection.as_ref().map(|it| it.apply(&hit, content)).transpose()?;
+        let fields =
+            self.projection.as_ref().map(|it| it.apply(&hit, content, size_max)).transpose()?;
         Ok(SearchHit {
             knn_distance: hit.distances.last().copied().flatten().unwrap_or(0.0),
             key: hit.key,
@@ -284,8 +287,8 @@ impl SearchRequest {
     }
 }
 
-fn too_large() -> SearchError {
-    SearchError(format!("The results take more than {} MB", PART_SIZE_MAX >> 20))
+fn too_large(size_max: usize) -> SearchError {
+    SearchError(format!("The results take more than {} MB", size_max >> 20))
 }
 
 fn read_returned<'a>(list: &'a [&'a [u8]]) -> Result<Vec<Returned<'a>>, SearchError> {
@@ -351,6 +354,7 @@ impl Projection {
         &self,
         hit: &Hit,
         content: Content,
+        size_max: usize,
     ) -> Result<Vec<(Vec<u8>, FieldValue)>, SearchError> {
         let budget = WorkBudget::default();
         let mut reader = ContentReader::new(&content, &budget);
@@ -362,8 +366,8 @@ impl Projection {
                 ValueSource::Stored(source) => reader.load(source)?,
             };
             size += value.as_ref().map_or(0, FieldValue::memory);
-            if size > PART_SIZE_MAX {
-                return Err(too_large());
+            if size > size_max {
+                return Err(too_large(size_max));
             }
             fields.extend(value.map(|value| (name.clone(), value)));
         }

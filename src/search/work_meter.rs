@@ -49,8 +49,9 @@ impl<'a> WorkMeter<'a> {
     /// Pays for `size` bytes that the query has filled, and keeps to its end.
     pub(crate) fn keep(&self, size: usize) -> Result<(), SearchError> {
         self.memory.set(self.memory.get() + size);
-        if self.memory.get() > MEMORY_MAX {
-            let limit_mb = MEMORY_MAX >> 20;
+        let memory_max = MEMORY_MAX.min(self.scope.memory_max());
+        if self.memory.get() > memory_max {
+            let limit_mb = memory_max >> 20;
             return Err(SearchError(format!("The query needs more than {limit_mb} MB of memory")));
         }
         self.spend(8 + size / 8)

@@ -318,7 +318,7 @@ fn dropping_the_documents_spares_a_key_whose_type_has_changed() {
 #[test]
 fn other_region_knows_a_definition_when_its_client_has_the_reply() {
     simulate(|| {
-        let options = Options::new(4, 2, 1, 2).together().regions("eu eu us us");
+        let options = Options::new(4, 2, 1, 1).together().regions("eu eu us us");
         let cluster = &Cluster::with(options.args("--home any --vnodes 8"));
         cluster.await_settled();
         run(cluster, 1, "DEL none");
@@ -331,22 +331,30 @@ fn other_region_knows_a_definition_when_its_client_has_the_reply() {
     });
 }
 
+fn check_low_maxmemory_of_the_coordinator(level: &str) {
+    let options = Options::new(3, 3, 2, 2).together();
+    let cluster = &mut start(options.args(&format!("{level} --maxmemory 1gb")));
+    let first = coordinator(&mut cluster.client(1), "doc:1");
+    cluster.terminate(first);
+    cluster.set_args(&format!("{level} --uncertain-closes no --vnodes 8 --maxmemory 8mb"));
+    cluster.restart(first);
+    for nth in 0..400 {
+        let kind = String::from_iter((0..25_000).map(|_| fastrand::alphabetic()));
+        run(cluster, first, &format!("HSET doc:{nth} kind {kind}"));
+        thread::sleep(Duration::from_millis(50));
+    }
+    let found = until("a search succeeds", WITHIN, || search(&mut connect(cluster, first), "*"));
+    assert_eq!(found.len(), 400);
+}
+
 #[test]
-fn node_with_a_low_maxmemory_leaves_writes_and_searches_to_the_others() {
-    simulate(|| {
-        let cluster = &mut start(Options::new(3, 3, 1, 2).together().args("--maxmemory 1gb"));
-        let first = coordinator(&mut cluster.client(1), "doc:1");
-        cluster.terminate(first);
-        cluster.set_args("--uncertain-closes no --vnodes 8 --maxmemory 8mb");
-        cluster.restart(first);
-        for nth in 0..400 {
-            let kind = String::from_iter((0..25_000).map(|_| fastrand::alphabetic()));
-            run(cluster, first, &format!("HSET doc:{nth} kind {kind}"));
-        }
-        let found =
-            until("a search succeeds", WITHIN, || search(&mut connect(cluster, first), "*"));
-        assert_eq!(found.len(), 400);
-    });
+fn coordinator_with_a_low_maxmemory_leaves_writes_and_searches_to_the_others() {
+    simulate(|| check_low_maxmemory_of_the_coordinator(""));
+}
+
+#[test]
+fn leader_with_a_low_maxmemory_leaves_writes_and_searches_to_the_others() {
+    simulate(|| check_low_maxmemory_of_the_coordinator("--level linear"));
 }
 
 #[test]

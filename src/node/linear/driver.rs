@@ -448,13 +448,16 @@ impl GroupDriver {
         self.update_ranks();
     }
 
-    /// A replica with much damage has no rank. Its peers see it as far behind.
+    /// A replica with much damage or too low a `maxmemory` has no rank. Its peers see it as far behind.
     fn update_ranks(&mut self) {
         let StoreLoader { node, group, .. } = &self.handle.loader;
         let (cluster, mut ranks) =
             (&node.cluster, node.cluster.topology().leader_ranks(&group.spec));
         ranks.retain(|&node, _| match cluster.routes.index(node) {
-            Some(_) if node == cluster.id() => !cluster.has_much_damage.load(Ordering::Acquire),
+            Some(_) if node == cluster.id() => {
+                !cluster.has_much_damage.load(Ordering::Acquire)
+                    && !cluster.is_undersized.load(Ordering::Acquire)
+            }
             peer => peer.is_none_or(|peer| !cluster.is_far_behind(peer)),
         });
         self.replica.set_leader_ranks(ranks);

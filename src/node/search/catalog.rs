@@ -101,7 +101,7 @@ impl Catalog {
     pub(super) async fn refresh(&self, executor: &Executor) -> Result<(), String> {
         let _turn = self.reading.lock().await;
         let read: &[&[u8]] = &[b"hgetall", &CATALOG_KEY];
-        let replies = run(executor, read, QuorumOverride::default()).await?;
+        let replies = run(executor, read).await?;
         let fields = replies.first().and_then(RespValue::as_items).unwrap_or_default();
         let entries =
             BTreeMap::from_iter(fields.as_chunks().0.iter().filter_map(|[name, stored]| {
@@ -129,20 +129,13 @@ pub(super) async fn remove_all(executor: &Executor) -> Result<bool, String> {
     write(executor, &[b"del", &CATALOG_KEY]).await
 }
 
-/// Every eligible replica stores the change before the reply, so that a failover does not undo it.
 async fn write(executor: &Executor, command: &[&[u8]]) -> Result<bool, String> {
-    let (cluster, vnode) = (&executor.cluster, executor.cluster.vnode_of(&CATALOG_KEY));
-    let w = Some(cluster.routes.route(vnode).eligible).filter(|&w| w > cluster.quorum().w);
-    Ok(run(executor, command, QuorumOverride { r: None, w }).await? == [RespValue::Integer(1)])
+    Ok(run(executor, command).await? == [RespValue::Integer(1)])
 }
 
-async fn run(
-    executor: &Executor,
-    command: &[&[u8]],
-    quorum: QuorumOverride,
-) -> Result<Vec<RespValue>, String> {
+async fn run(executor: &Executor, command: &[&[u8]]) -> Result<Vec<RespValue>, String> {
     let spec = lookup(command[0]).expect("a known command");
-    executor.run_internal((spec, Database::INTERNAL), &[command], quorum).await
+    executor.run_internal((spec, Database::INTERNAL), &[command], QuorumOverride::default()).await
 }
 
 #[cfg(test)]

@@ -16,9 +16,6 @@ use kvorum_search::aggregate::cursor::AggregateCursor;
 /// Redis allows as many for one index.
 const PER_INDEX_MAX: usize = 128;
 
-/// The rows of all cursors of a node may take so many bytes.
-const SIZE_MAX: usize = 512 << 20;
-
 /// What a client wants of a cursor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CursorAction {
@@ -59,18 +56,19 @@ impl Cursors {
         self.0.lock().values().filter(|open| open.index == index).count()
     }
 
-    /// Errors are reply lines.
+    /// The rows of all cursors may take `size_max` bytes. Errors are reply lines.
     pub(super) fn insert(
         &self,
         id: u64,
         index: &[u8],
         rows: AggregateCursor,
+        size_max: usize,
     ) -> Result<(), String> {
         let mut all = self.0.lock();
         let size = rows.memory() + all.values().map(|open| open.rows.memory()).sum::<usize>();
         if all.values().filter(|open| open.index == index).count() >= PER_INDEX_MAX {
             return Err("Too many cursors allocated for index".into());
-        } else if size > SIZE_MAX || all.contains_key(&id) {
+        } else if size > size_max || all.contains_key(&id) {
             return Err("TRYAGAIN the open cursors leave no room for this one".into());
         }
         all.insert(id, OpenCursor { index: index.to_vec(), rows, used_at: Instant::now() });

@@ -13,6 +13,7 @@ use kvorum_runtime::time::{Instant, sleep};
 use kvorum_search::definition::IndexDefinition;
 use kvorum_search::error::SearchError;
 use kvorum_search::request::{IndexRequest, ReplyContext};
+use kvorum_search::scope::RESULTS_SIZE_MAX;
 
 use super::SearchService;
 use super::catalog::{CatalogEntry, DefinitionId};
@@ -37,6 +38,9 @@ const OUTAGE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
+
+/// A query may take so much memory, however low `maxmemory` is.
+const QUERY_MEMORY_MIN: usize = 16 << 20;
 
 /// A node that has handed its vnodes over passes a query on, but no further.
 const HOPS: u8 = 2;
@@ -121,6 +125,7 @@ impl SearchService {
         let (name, deadline) = (query.definition.name(), Instant::after(query.timeout));
         let context = ReplyContext {
             cursor_id: new_cursor_id(self.executor.cluster.id()),
+            memory_max: self.query_memory_max(),
             indexed_share: built_share,
             open_cursors: if query.reports_progress { self.cursors.count(name) } else { 0 },
             check_deadline: &|| match Instant::now() < deadline {
@@ -132,8 +137,16 @@ impl SearchService {
         let cursor =
             run_by_size(rows, INLINE_ROWS_MAX, || query.request.reply(parts, &context, out));
         match cursor.map_err(|why| why.0)? {
-            Some(rows) => self.cursors.insert(context.cursor_id, name, rows),
+            Some(rows) => self.cursors.insert(context.cursor_id, name, rows, context.memory_max),
             None => Ok(()),
+        }
+    }
+
+    /// The bytes that the results of a query may take here. They come on top of `maxmemory`.
+    pub(super) fn query_memory_max(&self) -> usize {
+        match self.executor.engine.data_limits().memory as usize {
+            0 => RESULTS_SIZE_MAX,
+            limit => (limit / 8).clamp(QUERY_MEMORY_MIN, RESULTS_SIZE_MAX),
         }
     }
 

@@ -36,6 +36,7 @@ struct IndexScope<'a> {
     index: &'a StoreIndex,
     vnodes: &'a [VnodeId],
     deadline: Instant,
+    memory_max: usize,
     threads: usize,
 }
 
@@ -62,6 +63,10 @@ impl QueryScope for IndexScope<'_> {
 
     fn check_deadline(&self) -> Result<(), SearchError> {
         if Instant::now() < self.deadline { Ok(()) } else { Err(SearchError::new(TIMED_OUT)) }
+    }
+
+    fn memory_max(&self) -> usize {
+        self.memory_max
     }
 
     fn threads(&self) -> usize {
@@ -183,7 +188,8 @@ impl SearchService {
         if !must_step && let Some(delay) = delay_of(query, &index, (mark, now)) {
             return Ok(Answers { left: vnodes, delay, ..Answers::default() });
         }
-        let (query, threads) = (query.clone(), self.scan_threads);
+        let (query, threads, memory_max) =
+            (query.clone(), self.scan_threads, self.query_memory_max());
         let (deadline, state) = (Instant::after(query.timeout), index.state.clone());
         // The turn comes last, so that queries which wait for one index keep none from the others.
         let admitted = timeout(query.timeout, async {
@@ -209,7 +215,8 @@ impl SearchService {
                 return Ok(Answers { left: vnodes, delay, ..Answers::default() });
             }
             index.read_error(&vnodes).map_or(Ok(()), |why| Err(unreadable(&why)))?;
-            let scope = IndexScope { index: &index, vnodes: &vnodes, deadline, threads };
+            let scope =
+                IndexScope { index: &index, vnodes: &vnodes, deadline, memory_max, threads };
             let part = query.request.run(&state.index, &scope).map_err(|why| why.0)?;
             Ok(Answers {
                 parts: vec![part],

@@ -35,8 +35,9 @@ use super::document_reader::read_key;
 use crate::common::clock;
 use crate::engine::index_memory::IndexMemory;
 
-/// One step reads so many keys again.
-const STEP_KEYS: usize = 64;
+/// One step reads so many keys again, or fewer if they take long. That also bounds its memory.
+const STEP_KEYS: u32 = 64;
+const STEP_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// A backlog gets at least so many of the keys that are due, or of those that the scan passes.
 const REFILL_KEYS: usize = 1_024;
@@ -53,6 +54,8 @@ struct Backlog {
     keys: Vec<VnodeKey>,
     /// About the bytes of one of them.
     key_size: usize,
+    /// Documents that are left out while the indexes are too large. It is not built without them.
+    deferred: BTreeSet<VnodeKey>,
     /// The mark that is applied once they are read.
     mark: u64,
     /// How far the scan has come within its vnode.
@@ -224,30 +227,41 @@ impl StoreIndex {
         let refilled =
             if state.backlog.keys.is_empty() { self.refill(&store, state) } else { Ok(()) };
         let IndexState { index, backlog } = state;
-        let (first, now) = (backlog.keys.len().saturating_sub(STEP_KEYS), self.now());
-        let (keys, began) = (&backlog.keys[first..], Instant::now());
-        for key in keys {
-            let document = self.read(&store, key, now);
-            match &document {
-                Ok(_) => self.unreadable.lock().remove(key),
+        let (now, began, mut count) = (self.now(), Instant::now(), 0);
+        let (is_exceeded, last_vnode) = (self.memory.is_exceeded(), self.vnodes.len() - 1);
+        while count < STEP_KEYS
+            && (count == 0 || began.elapsed() < STEP_TIME_MAX)
+            && let Some(key) = backlog.keys.pop()
+        {
+            let read = self.read(&store, &key, now);
+            match &read {
+                Ok(_) => self.unreadable.lock().remove(&key),
                 Err(why) => self.unreadable.lock().insert(key.clone(), why.to_string()),
             };
-            index.set(name_of(&key.1), document.ok().flatten());
+            let mut document = read.ok().flatten();
+            let is_deferred = document.take_if(|_| is_exceeded).is_some();
+            index.set(name_of(&key.1), document);
+            if is_deferred {
+                backlog.deferred.insert(key);
+                self.built.fetch_min(last_vnode, Ordering::AcqRel);
+            }
+            count += 1;
         }
-        if let Some(time) = began.elapsed().checked_div(keys.len() as u32) {
+        if let Some(time) = began.elapsed().checked_div(count) {
             let average_ns = self.key_time_ns.load(Ordering::Relaxed);
             let average_ns = (15 * average_ns + time.as_nanos() as u64) / 16;
             self.key_time_ns.store(average_ns, Ordering::Relaxed);
         }
-        backlog.keys.truncate(first);
-        self.backlog_keys.store(first, Ordering::Relaxed);
+        self.backlog_keys.store(backlog.keys.len(), Ordering::Relaxed);
         let next_due =
             index.next_due().into_iter().chain(self.hidden.lock().first().map(|it| it.0));
         let next_due_ms = next_due.min().map_or(u64::MAX, |at| at.0);
         if backlog.keys.is_empty() {
             backlog.keys = Vec::new();
             self.next_due_ms.store(next_due_ms, Ordering::Release);
-            self.built.store(self.scanned.load(Ordering::Acquire), Ordering::Release);
+            let built_max = last_vnode + usize::from(backlog.deferred.is_empty());
+            self.built
+                .store(self.scanned.load(Ordering::Acquire).min(built_max), Ordering::Release);
             self.applied.store(backlog.mark, Ordering::Release);
         } else {
             // The backlog may have keys that are due.
@@ -269,6 +283,8 @@ impl StoreIndex {
         for (vnode, names) in changes.names {
             keys.extend(names.into_iter().map(|name| (vnode, name)));
         }
+        let resumed = if self.memory.is_exceeded() { 0 } else { REFILL_KEYS };
+        keys.extend(std::iter::from_fn(|| backlog.deferred.pop_first()).take(resumed));
         let due = index.due_keys(now, REFILL_KEYS).into_iter();
         keys.extend(due.map(|(vnode, name)| (vnode, self.coverage.stored(&name).to_vec())));
         let mut hidden = self.hidden.lock();

@@ -2,8 +2,6 @@
 
 use crate::error::SearchError;
 
-/// For the rows of each source, and for all that the pipeline holds.
-const MEMORY_MAX: usize = 512 << 20;
 /// Work is counted in bytes of values handled. This ends an aggregation that has no timeout.
 const WORK_MAX: u64 = 16 << 30;
 const WORK_PER_DEADLINE_CHECK: u64 = 1 << 20;
@@ -12,14 +10,18 @@ const WORK_PER_DEADLINE_CHECK: u64 = 1 << 20;
 pub(super) struct AggregateBudget<'a> {
     /// A caller lowers it again when it drops values.
     pub(super) memory: usize,
+    memory_max: usize,
     work: u64,
     next_deadline_check: u64,
     check_deadline: &'a dyn Fn() -> Result<(), SearchError>,
 }
 
 impl<'a> AggregateBudget<'a> {
-    pub(super) fn new(check_deadline: &'a dyn Fn() -> Result<(), SearchError>) -> Self {
-        AggregateBudget { memory: 0, work: 0, next_deadline_check: 0, check_deadline }
+    pub(super) fn new(
+        memory_max: usize,
+        check_deadline: &'a dyn Fn() -> Result<(), SearchError>,
+    ) -> Self {
+        AggregateBudget { memory: 0, memory_max, work: 0, next_deadline_check: 0, check_deadline }
     }
 
     /// Counts bytes that are read.
@@ -43,8 +45,8 @@ impl<'a> AggregateBudget<'a> {
     /// Counts bytes that are written and kept.
     pub(super) fn hold(&mut self, bytes: usize) -> Result<(), SearchError> {
         self.memory = self.memory.saturating_add(bytes);
-        if self.memory > MEMORY_MAX {
-            let limit = MEMORY_MAX >> 20;
+        if self.memory > self.memory_max {
+            let limit = self.memory_max >> 20;
             return Err(SearchError(format!(
                 "The aggregation needs more than {limit} MB of memory"
             )));

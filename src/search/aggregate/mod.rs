@@ -115,7 +115,7 @@ impl AggregateRequest {
             _ => usize::MAX,
         };
         let check_deadline = || scope.check_deadline();
-        let mut budget = AggregateBudget::new(&check_deadline);
+        let mut budget = AggregateBudget::new(scope.memory_max(), &check_deadline);
         let mut hits = Vec::new();
         let mut keep = |hit, content| {
             hits.push(self.project(hit, content, &mut budget)?);
@@ -201,7 +201,7 @@ impl AggregateRequest {
         context: &ReplyContext<'_>,
         out: &mut Reply,
     ) -> Result<Option<AggregateCursor>, SearchError> {
-        let mut budget = AggregateBudget::new(context.check_deadline);
+        let mut budget = AggregateBudget::new(context.memory_max, context.check_deadline);
         let matches = parts.iter().map(|part| part.total).fold(0, u64::saturating_add);
         let mut rows = self.merge(parts, &mut budget)?;
         let mut total =

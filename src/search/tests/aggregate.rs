@@ -186,6 +186,7 @@ fn cursor_returns_each_row_once_in_either_protocol() {
     let parts = store.parts(&request).unwrap();
     let parts = parts.iter().map(|part| PartialResult::decode(part).unwrap()).collect();
     let context = ReplyContext {
+        memory_max: crate::scope::RESULTS_SIZE_MAX,
         cursor_id: 9,
         indexed_share: 1.0,
         open_cursors: 0,
@@ -253,8 +254,13 @@ fn costly_pipeline_meets_a_limit() {
         ..100 => Ok(()),
         _ => Err(SearchError::new("timeout")),
     };
-    let context =
-        ReplyContext { cursor_id: 1, indexed_share: 1.0, open_cursors: 0, check_deadline };
+    let context = ReplyContext {
+        memory_max: crate::scope::RESULTS_SIZE_MAX,
+        cursor_id: 1,
+        indexed_share: 1.0,
+        open_cursors: 0,
+        check_deadline,
+    };
     let error = request.reply(parts, &context, &mut Reply::default()).unwrap_err();
     assert_eq!(error.0, "timeout");
 }

@@ -137,8 +137,13 @@ impl TestStore {
     ) -> Result<RespValue, SearchError> {
         let parts = parts.iter().map(|it| PartialResult::decode(it)).collect::<Result<_, _>>()?;
         let check_deadline = &|| Ok(());
-        let context =
-            ReplyContext { cursor_id: 1, indexed_share: 1.0, open_cursors: 0, check_deadline };
+        let context = ReplyContext {
+            memory_max: crate::scope::RESULTS_SIZE_MAX,
+            cursor_id: 1,
+            indexed_share: 1.0,
+            open_cursors: 0,
+            check_deadline,
+        };
         let mut out = Reply::new(self.protocol);
         request.reply(parts, &context, &mut out)?;
         let (value, size) = decode(&out.bytes, self.protocol).unwrap().expect("a whole reply");

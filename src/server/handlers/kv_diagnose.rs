@@ -90,6 +90,7 @@ fn own_report(server: &Server) -> HealthReport {
     let days = server.tls.as_ref().map(|tls| (tls.expires_in_s() / DAY_S).max(0));
     let (settings, report) = (server.settings(), HealthProbe::new(&server.node).report());
     let has_password = !server.node.access.table().is_default_nopass();
+    let search = server.node.search.usage();
     HealthReport {
         certificate_days: days.and_then(|days| days.try_into().ok()),
         is_client_port_open: !has_password && settings.exposed_client_address().is_some(),
@@ -103,7 +104,8 @@ fn own_report(server: &Server) -> HealthReport {
         round_ages_s: FollowerKind::ALL.map(|kind| {
             Some(clock::now().0.saturating_sub(server.node.backups.last_round(kind)?.0) / 1_000)
         }),
-        freed_indexes: server.node.search.usage().too_large as u64,
+        freed_indexes: search.too_large as u64,
+        index_bytes: search.memory as u64,
         is_at_maxclients: server.clients.len() >= settings.maxclients,
         client_settings: client_settings(&settings),
         ..report

@@ -274,3 +274,25 @@ fn result_of_many_slices_arrives_whole_through_each_node() {
     assert!(matches!(&first, Value::Array(items) if items.len() == 1_201));
     assert!(others.iter().all(|other| *other == first));
 }
+
+#[test]
+fn build_and_queries_keep_near_maxmemory() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 32mb"));
+    let client = &mut cluster.client(1);
+    for nth in 0..500 {
+        let words = String::from_iter((0..8_000).map(|_| format!("{:x} ", fastrand::u32(..))));
+        client.call(&["HSET", &format!("doc:{nth}"), "body", &words]).expect("a reply");
+    }
+    run(client, "FT.CREATE kinds SCHEMA kind TAG");
+    run(client, "FT.SEARCH kinds * RETURN 1 kind LIMIT 0 500");
+    assert!(error_of(client, "FT.SEARCH kinds * LIMIT 0 500").contains("16 MB"));
+    assert!(error_of(client, "FT.AGGREGATE kinds * LOAD * WITHCURSOR").contains("16 MB"));
+    run(client, "FT.CREATE docs SCHEMA body TEXT");
+    let (mut size_max, probe) = (0, &mut cluster.client(1));
+    until("the index is freed", WITHIN, || {
+        let mut field = |name| probe.info("modules", name).unwrap().parse::<usize>().unwrap();
+        size_max = size_max.max(field("search_used_memory_indexes"));
+        if field("search_indexes_too_large") == 1 { Ok(()) } else { Err(format!("{size_max}")) }
+    });
+    assert!(size_max < 64 << 20, "{size_max}");
+}
