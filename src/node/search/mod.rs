@@ -73,7 +73,7 @@ const QUERIES_MIN: usize = 8;
 const SCAN_THREADS_MAX: usize = 8;
 
 /// FT.DROPINDEX finds so many documents at once, and deletes them in groups of this size.
-const DROP_PAGE_KEYS: usize = 100_000;
+const DROP_PAGE_KEYS: usize = 10_000;
 const DROP_BATCH_KEYS: usize = 512;
 
 /// What INFO shows of this node's indexes.
