@@ -17,7 +17,7 @@
 //! | 4 | `value`\*: the CRDTs · `net`: sockets and TLS |
 //! | 3 | `anti_entropy`\*: Merkle repair · [`config`]: settings · `diagnosis`\*: the cluster's problems · `meta`\*: the metadata Raft group · [`script`]\*: Lua · `search`\*: indexes and queries |
 //! | 2 | `causality`\*: version vectors · [`membership`]\*: gossip · `raft`\* · `rdb`\*: Redis's serialization format · [`resp`]\* · [`ring`]\*: consistent hashing |
-//! | 1 | [`base`]\*: ids, time, limits and encoding · `json`\*: documents and their paths · `metrics`\*: counters · `runtime`: time, tasks, threads and locks |
+//! | 1 | [`base`]\*: ids, time, limits and encoding · `bloom`\*: Bloom filters · `json`\*: documents and their paths · `metrics`\*: counters · `runtime`: time, tasks, threads and locks |
 
 pub use kvorum_base as base;
 pub use kvorum_cli as cli;

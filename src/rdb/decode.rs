@@ -7,7 +7,7 @@ use std::io::{self, BufRead};
 use super::input::RdbInput;
 use super::packed::{PackedItems, Packing};
 use super::value::{HashField, ValuePart};
-use super::{Dialect, document, stream, type_byte as t};
+use super::{Dialect, bloom, document, stream, type_byte as t};
 
 /// Receives the parts of a value. Its error ends the reading.
 pub type PartSink<'s> = &'s mut dyn FnMut(ValuePart) -> io::Result<()>;
@@ -53,11 +53,10 @@ pub(super) fn read_value<R: BufRead>(
         }
         t::MODULE => {
             let id = input.length()?;
-            return match document::encoding_of(id) {
-                Some(encoding) => document::read(input, encoding, sink),
-                None => {
-                    skip_module_fields(input).map(|()| ValueOutcome::Unsupported(module_type(id)))
-                }
+            return match (document::encoding_of(id), bloom::encoding_of(id)) {
+                (Some(encoding), _) => document::read(input, encoding, sink),
+                (_, Some(encoding)) => bloom::read(input, encoding, sink),
+                _ => skip_module_fields(input).map(|()| ValueOutcome::Unsupported(module_type(id))),
             };
         }
         t::LIST_ZIPLIST => read_packed(input, Packing::Ziplist, sink, packed_list_item)?,

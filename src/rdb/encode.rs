@@ -1,7 +1,9 @@
 //! Writes values in the oldest encoding that holds them, without compression.
 
+use kvorum_bloom::filter::BloomFilter;
+
 use super::value::{HashField, RdbValue};
-use super::{Dialect, VALKEY_VERSION, document, stream, type_byte as t};
+use super::{Dialect, VALKEY_VERSION, bloom, document, stream, type_byte as t};
 
 /// The latest deadline of a hash field that every Redis from 7.4 loads, in the year 4199.
 const REDIS_FIELD_DEADLINE_MAX: u64 = (1 << 46) - 1;
@@ -30,9 +32,15 @@ fn earliest_deadline(fields: &[HashField<'_>]) -> Option<u64> {
     fields.iter().filter_map(|field| field.expire_at).min()
 }
 
+/// The filter in a string, if it is written as one. Valkey's filters have another format.
+fn filter_in(string: &[u8], dialect: Dialect) -> Option<BloomFilter<'_>> {
+    BloomFilter::parse(string).filter(|_| dialect == Dialect::Redis)
+}
+
 /// The type byte under which `value` is written, and the first RDB version that has it.
 pub(super) fn type_and_version(value: &RdbValue<'_>, dialect: Dialect) -> (u8, u16) {
     match value {
+        RdbValue::String(string) if filter_in(string, dialect).is_some() => (t::MODULE, 8),
         RdbValue::String(_) => (t::STRING, 6),
         RdbValue::List(_) => (t::LIST, 6),
         RdbValue::Set(_) => (t::SET, 6),
@@ -79,7 +87,10 @@ pub fn has_listpack_edge_size(value: &RdbValue<'_>) -> bool {
 /// Writes `value` without its type byte.
 pub(super) fn put_value(out: &mut Vec<u8>, value: &RdbValue<'_>, dialect: Dialect) {
     match value {
-        RdbValue::String(string) => put_string(out, string),
+        RdbValue::String(string) => match filter_in(string, dialect) {
+            Some(filter) => bloom::write(out, &filter),
+            None => put_string(out, string),
+        },
         RdbValue::Document(text) => document::write(out, text),
         RdbValue::List(elements) | RdbValue::Set(elements) => {
             put_length(out, elements.len() as u64);

@@ -13,6 +13,7 @@
 
 #![allow(missing_docs, reason = "the root package does not re-export this crate")]
 
+mod bloom;
 pub mod decode;
 mod document;
 pub mod encode;

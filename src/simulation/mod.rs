@@ -15,6 +15,7 @@
 //! `scripts/sim.sh FROM TO` runs many seeds, and `scripts/sim.sh SEED` repeats one.
 
 mod backups;
+mod bloom;
 mod checkers;
 mod commands;
 mod deadlines;

@@ -4,6 +4,7 @@
 
 use std::io::{self, Write};
 
+use kvorum_bloom::filter::BloomFilter;
 use kvorum_rdb::Dialect;
 use kvorum_rdb::encode::{clamp_field_deadlines, drop_active_times, has_listpack_edge_size};
 use kvorum_rdb::file::{KeyHeader, RdbWriter};
@@ -90,6 +91,16 @@ pub(super) fn adapt_value(
     if has_listpack_edge_size(value) {
         let what = "a string has a length that Redis 7.0 misreads; use Redis 8.8 or Valkey 9";
         report.remark(format!("warning: {}: {what}", describe_key(database, name)));
+    }
+    if matches!(value, RdbValue::String(string) if BloomFilter::parse(string).is_some()) {
+        report.remark(match dialect {
+            Dialect::Redis => {
+                "warning: there are Bloom filters, so the target needs Redis's module"
+            }
+            Dialect::Valkey => {
+                "warning: Valkey gets Bloom filters as strings, which only Kvorum can use"
+            }
+        });
     }
     clamp_field_deadlines(value);
     if dialect == Dialect::Redis {

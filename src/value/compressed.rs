@@ -94,8 +94,8 @@ pub fn pack<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
 }
 
 fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
-    // A HyperLogLog changes often, and is too close to random for LZ4.
-    if raw.starts_with(b"HYLL") {
+    // A HyperLogLog or a Bloom filter changes often, and becomes too close to random for LZ4.
+    if raw.starts_with(b"HYLL") || raw.starts_with(kvorum_bloom::filter::MAGIC) {
         return PackedBytes::raw(raw);
     }
     scratch.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);

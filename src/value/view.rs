@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::limits::VALUE_SIZE_MAX;
 use kvorum_base::time::{Dot, UnixMs};
 use kvorum_base::unlikely;
 use kvorum_causality::context::VersionVector;
@@ -192,6 +193,11 @@ pub trait KeyReader {
     /// Whether a key may have siblings. At level `linear` it may not.
     fn allows_siblings(&self) -> bool {
         true
+    }
+
+    /// The size up to which a command may make a value that must fit in memory.
+    fn value_size_max(&self) -> usize {
+        VALUE_SIZE_MAX
     }
 
     /// The signer for context tokens.

@@ -21,6 +21,7 @@ const DOES_IO: bool = false;
 /// All crates below the root, lowest layer first. `src/lib.rs` documents the same table.
 pub(crate) const MODULES: &[Module] = &[
     module(1, "base", SANS_IO),
+    module(1, "bloom", SANS_IO),
     module(1, "json", SANS_IO),
     module(1, "metrics", SANS_IO),
     module(1, "runtime", DOES_IO),

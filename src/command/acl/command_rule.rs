@@ -9,8 +9,8 @@ use super::selector::has_separator;
 
 /// Commands and categories of Redis 8 and Valkey 9 that Kvorum lacks. A rule may name them, so that
 /// existing ACL files load.
-const ABSENT: &str = "@array @bloom @cms @cuckoo @search @tdigest @timeseries @topk arcount \
-    ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset \
+const ABSENT: &str = "@array @cms @cuckoo @tdigest @timeseries @topk bf.loadchunk bf.scandump \
+    arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset \
     arnext arop arring arscan arseek arset client|capa client|import-source clusterscan \
     cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
     cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover \

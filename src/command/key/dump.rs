@@ -31,7 +31,7 @@ use crate::spec::CommandContext;
 use crate::spec::error::{CommandError, reply_or_error};
 use crate::spec::event::{DEL, KeyEvent, KeyEvents};
 use crate::spec::parse::{is_keyword, parse_i64};
-use crate::string::hyperloglog::merged_string;
+use crate::string::sibling_union::merged_string;
 use kvorum_base::hash::HashSeed;
 use kvorum_base::limits::{VALUE_SIZE_MAX, WHOLE_COLLECTION_SIZE_MAX};
 use kvorum_base::time::UnixMs;
@@ -43,7 +43,7 @@ use kvorum_value::element::Element;
 use kvorum_value::mutation::{Expire, Mutation};
 use kvorum_value::stream::export::is_valid_export;
 use kvorum_value::stream::{self, StreamView};
-use kvorum_value::view::{KeyView, ValueKind, WrongType};
+use kvorum_value::view::{KeyView, ValueKind};
 
 pub(crate) const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];
 
@@ -126,11 +126,11 @@ fn payload_header(kind: ValueKind) -> Vec<u8> {
 }
 
 /// Serializes `view`, the value of `key`.
-fn encode_payload(
+fn encode_payload<'a>(
     call: &CommandContext<'_, '_>,
     key: &[u8],
     view: &KeyView<'_>,
-) -> Result<Vec<u8>, WrongType> {
+) -> Result<Vec<u8>, CommandError<'a>> {
     let encode = |value: DumpValue<'_>| {
         if value.has_repeated_entry_id() {
             return encode_native(&value);

@@ -19,7 +19,7 @@ use kvorum_value::view::{KeyView, ValueKind};
 use super::spec::CommandContext;
 use super::spec::error::{CommandError, reply_or_error};
 use super::spec::event::{DEL, KeyEvent, KeyEvents, NEW};
-use super::string::hyperloglog::merged_string;
+use super::string::sibling_union::merged_string;
 
 use database::copy_replaces;
 
@@ -63,7 +63,7 @@ const TOO_LARGE_TO_COPY: &str = "ERR the collection would be larger than 640 MB,
 const _: () = assert!(WHOLE_COLLECTION_SIZE_MAX == 640 << 20, "as in the error");
 
 /// Builds the mutation that copies `view`, the value of `key`, and its TTL to another key. Of
-/// several siblings only the visible one is copied, except that HyperLogLog siblings are merged.
+/// several siblings only the visible one is copied, unless they have a union.
 fn copy_mutation<'a>(
     call: &CommandContext<'_, '_>,
     key: &[u8],

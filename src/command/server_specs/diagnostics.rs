@@ -224,7 +224,7 @@ pub(crate) const SPECS: &[Spec] = &[
                 SessionCommand::Info(Info::Modules),
                 &[Admin, Noscript],
                 CONSTANT,
-                "Names ReJSON and search, whose commands are built in",
+                "Names ReJSON, search and bf, whose commands are built in",
             )
             .since("4.0.0")
             .tips(&["nondeterministic_output_order"]),

@@ -15,6 +15,8 @@ pub enum CommandGroup {
     Bitmap,
     /// HyperLogLogs.
     Hyperloglog,
+    /// Bloom filters.
+    Bloom,
     /// Hashes.
     Hash,
     /// Lists.
@@ -57,6 +59,7 @@ impl CommandGroup {
             CommandGroup::String => "string",
             CommandGroup::Bitmap => "bitmap",
             CommandGroup::Hyperloglog => "hyperloglog",
+            CommandGroup::Bloom => "bf",
             CommandGroup::Hash => "hash",
             CommandGroup::List => "list",
             CommandGroup::Set => "set",

@@ -162,11 +162,13 @@ pub enum AclCategory {
     Json,
     /// Search indexes.
     Search,
+    /// Bloom filters.
+    Bloom,
 }
 
 impl AclCategory {
     /// Every category with its name, in Redis's order.
-    pub const ALL: [(AclCategory, &'static str); 23] = [
+    pub const ALL: [(AclCategory, &'static str); 24] = [
         (AclCategory::Keyspace, "keyspace"),
         (AclCategory::Read, "read"),
         (AclCategory::Write, "write"),
@@ -190,6 +192,7 @@ impl AclCategory {
         (AclCategory::Scripting, "scripting"),
         (AclCategory::Json, "json"),
         (AclCategory::Search, "search"),
+        (AclCategory::Bloom, "bloom"),
     ];
 
     /// Looks up a category by name, ignoring case.

@@ -24,7 +24,7 @@ use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::time::UnixMs;
 use kvorum_value::mutation::{Expire, Mutation};
 use kvorum_value::string_patch::{PATCHED_SIZE_MIN, StringEdit};
-use kvorum_value::view::{KeyReader, KeyView, ValueKind, ViewValue, WrongType};
+use kvorum_value::view::{KeyReader, KeyView, ValueKind, ViewValue};
 
 use super::hyperloglog_sketch::{HllRegisters, HllSketch, RegisterUpdate, SketchEncoding};
 
@@ -98,24 +98,12 @@ impl<'v> SketchSiblings<'v> {
     }
 }
 
-/// The string to use when `key` is copied: the value in `view` or, if that is a sketch with
-/// siblings, the merge of all of them.
-pub(crate) fn merged_string<'v>(
-    views: &dyn KeyReader,
-    key: &[u8],
-    now: UnixMs,
-    view: &'v KeyView<'_>,
-) -> Result<Cow<'v, [u8]>, WrongType> {
-    let string = view.string()?;
-    if HllSketch::parse(&string).is_ok()
-        && let Ok(siblings) = SketchSiblings::load(views, key, now)
-        && siblings.0.len() > 1
-    {
-        let mut registers = HllRegisters::new();
-        siblings.merge_into(&mut registers);
-        return Ok(Cow::Owned(registers.encode(siblings.encoding())));
-    }
-    Ok(string)
+/// The union of the siblings of `key`, if it is a sketch that has any.
+pub(super) fn merged_sketch(views: &dyn KeyReader, key: &[u8], now: UnixMs) -> Option<Vec<u8>> {
+    let siblings = SketchSiblings::load(views, key, now).ok().filter(|it| it.0.len() > 1)?;
+    let mut registers = HllRegisters::new();
+    siblings.merge_into(&mut registers);
+    Some(registers.encode(siblings.encoding()))
 }
 
 /// `PFADD key [element …]`: replies 1 if the key is new or a register increased.

@@ -92,24 +92,9 @@ impl RegisterUpdate {
     }
 }
 
-/// MurmurHash64A (Appleby) with Redis's seed.
+/// The hash of an element, with Redis's seed.
 fn hash(bytes: &[u8]) -> u64 {
-    const SEED: u64 = 0xadc8_3b19;
-    const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    const SHIFT: u32 = 47;
-    let mut hash = SEED ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    let (words, rest) = bytes.as_chunks::<8>();
-    for word in words {
-        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
-        hash ^= (word ^ word >> SHIFT).wrapping_mul(FACTOR);
-        hash = hash.wrapping_mul(FACTOR);
-    }
-    if !rest.is_empty() {
-        let word = rest.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte));
-        hash = (hash ^ word).wrapping_mul(FACTOR);
-    }
-    hash = (hash ^ hash >> SHIFT).wrapping_mul(FACTOR);
-    hash ^ hash >> SHIFT
+    kvorum_bloom::murmur::murmur_hash(bytes, 0xadc8_3b19)
 }
 
 /// The encoding of the registers.

@@ -6,6 +6,9 @@
 pub(crate) mod bitmap;
 pub(crate) mod bitmap_field;
 pub(crate) mod bitmap_specs;
+pub mod bloom;
+pub mod bloom_options;
+pub(crate) mod bloom_specs;
 pub mod compare;
 pub mod counter;
 pub(crate) mod hyperloglog;
@@ -13,6 +16,7 @@ pub mod hyperloglog_sketch;
 pub(crate) mod hyperloglog_specs;
 pub(crate) mod lcs;
 pub mod range;
+pub(crate) mod sibling_union;
 pub mod specs;
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ const FAMILIES: &[&[Spec]] = &[
     super::string::specs::SPECS,
     super::string::bitmap_specs::SPECS,
     super::string::hyperloglog_specs::SPECS,
+    super::string::bloom_specs::SPECS,
     super::hash::specs::SPECS,
     super::list::specs::SPECS,
     super::stream::specs::SPECS,

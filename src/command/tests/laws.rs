@@ -497,3 +497,21 @@ fn bitmap_and_hyperloglog_commands_match_model() {
         ],
     );
 }
+
+#[test]
+fn bloom_filter_commands_match_model() {
+    check_family(
+        "",
+        &[
+            "BF.RESERVE $key 0.001 2000",
+            "BF.RESERVE $key 0.1 1 EXPANSION 900",
+            "BF.RESERVE $key 0.1 2 NONSCALING",
+            "BF.ADD $key $field",
+            "BF.MADD $key $field $value",
+            "BF.INSERT $key CAPACITY 1 ITEMS $field $value",
+            "BF.MEXISTS $key $field $value",
+            "BF.INFO $key",
+            "SETBIT $key $offset $bit",
+        ],
+    );
+}

@@ -225,6 +225,10 @@ impl KeyReader for CopiesAndLocal<'_> {
         self.local.has_all_members()
     }
 
+    fn value_size_max(&self) -> usize {
+        self.local.value_size_max()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.local.allows_siblings()
     }

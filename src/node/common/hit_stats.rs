@@ -137,6 +137,10 @@ impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
         self.views.has_all_members()
     }
 
+    fn value_size_max(&self) -> usize {
+        self.views.value_size_max()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.views.allows_siblings()
     }

@@ -14,6 +14,7 @@ use kvorum_command::server_specs::search;
 use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::Info;
 use kvorum_command::spec::parse::{is_keyword, parse_i64};
+use kvorum_command::string::bloom;
 use kvorum_command::table::lookup;
 use kvorum_coordinator::quorum::Quorum;
 use kvorum_metrics::commands::CommandStats;
@@ -103,8 +104,11 @@ fn role(server: &Server, out: &mut Reply) {
 }
 
 /// The names and versions of the modules whose commands are built in.
-const MODULES: [(&str, i64); 2] =
-    [(json::MODULE_NAME, json::MODULE_VERSION), (search::MODULE_NAME, search::MODULE_VERSION)];
+const MODULES: [(&str, i64); 3] = [
+    (json::MODULE_NAME, json::MODULE_VERSION),
+    (search::MODULE_NAME, search::MODULE_VERSION),
+    (bloom::MODULE_NAME, bloom::MODULE_VERSION),
+];
 
 /// The reply of MODULE LIST, which HELLO has too.
 pub(super) fn write_module_list(out: &mut Reply) {

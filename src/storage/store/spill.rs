@@ -26,6 +26,7 @@ use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::VnodeId;
+use kvorum_base::limits::VALUE_SIZE_MAX;
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::lock::Mutex;
 use kvorum_value::entry::Entry;
@@ -383,6 +384,14 @@ impl Store {
         // The other stores that share the budget can spill too.
         let budget = self.sweep.budget().max(self.sweep.total_budget());
         keys + size <= budget.max(self.spill_lower_bound())
+    }
+
+    /// The size of a value that leaves half of the memory to the others.
+    pub(crate) fn value_size_max(&self) -> usize {
+        match self.sweep.budget().max(self.sweep.total_budget()) {
+            budget if self.sweep.has_budget() => VALUE_SIZE_MAX.min(budget / 2),
+            _ => VALUE_SIZE_MAX,
+        }
     }
 
     /// Whether the store is over its memory budget, or has been.

@@ -233,6 +233,10 @@ impl KeyReader for VnodeWrite<'_> {
         self.store.has_all_members()
     }
 
+    fn value_size_max(&self) -> usize {
+        self.store.value_size_max()
+    }
+
     fn allows_siblings(&self) -> bool {
         self.store.allows_siblings()
     }

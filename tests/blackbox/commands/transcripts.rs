@@ -29,7 +29,7 @@ macro_rules! family_tests {
 family_tests! {
     bitmaps channels cluster connection databases expiry functions geo hashes hyperloglogs keys
     lists notifications repair server sets siblings strings tools tracking transactions
-    json search streams zsets
+    bloom json search streams zsets
 }
 
 #[test]

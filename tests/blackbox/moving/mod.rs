@@ -2,6 +2,7 @@
 
 mod backup;
 mod backup_faults;
+mod bloom;
 mod continuous_backup;
 mod document_edits;
 mod documents;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_command::spec::flags::{Access, AclCategory, Flag};
 use kvorum_command::spec::{ExecKind, Spec};
+use kvorum_command::string::bloom_options::reserved_size;
 use kvorum_storage::store::disk_space::LoggedSize;
 use kvorum_storage::store::txn::TxnGuard;
 
@@ -69,7 +70,8 @@ impl<'a> ValueSizes<'_, '_, 'a> {
     }
 
     fn bound_of(&mut self, command @ (spec, args): SpecAndArgs<'a>) -> usize {
-        let given = args.iter().map(|arg| arg.len()).sum();
+        let given =
+            args.iter().map(|arg| arg.len()).sum::<usize>() + reserved_size(spec.name, args);
         let mut size = given;
         if spec.rewrites_values() && !expires_at_once(command) {
             let sources = keys_of(command).filter(|(_, is_target)| !is_target);

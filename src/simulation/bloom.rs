@@ -1,0 +1,117 @@
+//! Bloom filters under partitions and crashes: no replica or copy lacks an acknowledged item.
+
+use std::time::Duration;
+
+use super::backups::{call, connect};
+use crate::platform::thread;
+use crate::simulation::seeds::simulate;
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::divergence::await_equal;
+use crate::support::poll::until;
+
+const WITHIN: Duration = Duration::from_secs(120);
+const VNODES: i64 = 8;
+
+/// The first is rewritten whole, and the second is patched.
+const FILTERS: [(&str, u32); 2] = [("{f}small", 4), ("{f}large", 3_000)];
+
+/// The acknowledged items of each filter.
+type Acknowledged = [Vec<String>; 2];
+
+/// Each node would create the filters with other parameters.
+fn add_through(cluster: &Cluster, node: usize, acknowledged: &mut Acknowledged, is_weak: bool) {
+    let client = &mut connect(cluster, node);
+    if is_weak {
+        call(client, "KV.QUORUM W 1").unwrap();
+    }
+    for _ in 0..20 {
+        let (nth, item) = (fastrand::usize(..2), fastrand::u32(..2_000).to_string());
+        let (key, capacity) = (FILTERS[nth].0, FILTERS[nth].1 + node as u32 / 2 * 7);
+        let insert = format!("BF.INSERT {key} CAPACITY {capacity} ERROR 1e-9 ITEMS {item}");
+        if let Ok(Value::Array(replies)) = call(client, &insert) {
+            assert!(matches!(replies[..], [Value::Integer(0 | 1)]), "{replies:?}");
+            acknowledged[nth].push(item);
+        }
+    }
+}
+
+fn assert_has_all(client: &mut Client, key: &str, items: &[String]) {
+    let words = format!("BF.MEXISTS {key} absent {}", items.join(" "));
+    let Value::Array(found) = until(key, WITHIN, || call(client, &words)) else { panic!() };
+    let missing = items.iter().zip(&found[1..]).find(|(_, found)| **found != Value::Integer(1));
+    assert_eq!((&found[0], missing), (&Value::Integer(0), None), "{key}");
+}
+
+/// Returns how many of the checks have met siblings.
+fn check_filters_under_faults(options: Options, is_weak: bool) -> usize {
+    let args = format!("--uncertain-closes no --vnodes {VNODES}");
+    let cluster = &mut Cluster::with(options.args(&args));
+    cluster.await_settled();
+    let (mut acknowledged, mut with_siblings) = (Acknowledged::default(), 0);
+    for round in 0..6 {
+        let (victim, kills) = (round % 3 + 1, round >= 3 && fastrand::bool());
+        let others = [victim % 3 + 1, (victim + 1) % 3 + 1];
+        if kills {
+            cluster.kill(victim)
+        } else {
+            cluster.partition(&[victim], &others)
+        }
+        thread::sleep(Duration::from_secs(10));
+        for node in (1..=3).filter(|&node| !kills || node != victim) {
+            add_through(cluster, node, &mut acknowledged, is_weak);
+        }
+        if kills {
+            cluster.restart(victim)
+        } else {
+            cluster.heal()
+        }
+        cluster.await_settled();
+        await_equal(cluster, VNODES, WITHIN);
+        for ((key, _), items) in FILTERS.iter().zip(&acknowledged) {
+            for node in 1..=3 {
+                let client = &mut connect(cluster, node);
+                call(client, "READONLY").unwrap();
+                assert_has_all(client, key, items);
+            }
+            let client = &mut connect(cluster, victim);
+            until("a copy", WITHIN, || call(client, &format!("COPY {key} {{f}}copy REPLACE")));
+            assert_has_all(client, "{f}copy", items);
+            let [visible, union] = [*key, "{f}copy"].map(|key| call(client, &format!("GET {key}")));
+            with_siblings += usize::from(visible != union);
+        }
+    }
+    with_siblings
+}
+
+#[test]
+fn filters_keep_the_items_of_both_sides_of_a_partition() {
+    simulate(|| assert!(check_filters_under_faults(Options::new(3, 3, 1, 2).together(), true) > 0));
+}
+
+#[test]
+fn filters_at_level_quorum_keep_their_items_while_nodes_fail() {
+    simulate(|| _ = check_filters_under_faults(Options::new(3, 3, 2, 2), false));
+}
+
+#[test]
+fn filters_at_level_linear_keep_their_items_while_nodes_fail() {
+    simulate(|| {
+        let options = Options::new(3, 3, 2, 2).args("--level linear");
+        assert_eq!(check_filters_under_faults(options, false), 0);
+    });
+}
+
+#[test]
+fn add_of_a_present_item_is_a_write_too() {
+    simulate(|| {
+        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 8"));
+        cluster.await_settled();
+        let client = &mut connect(cluster, 1);
+        until("a filter", WITHIN, || call(client, "BF.RESERVE f 0.001 10000"));
+        assert_eq!(call(client, "BF.ADD f a"), Ok(Value::Integer(1)));
+        let before = call(client, "KV.GET f").unwrap();
+        assert_eq!(call(client, "BF.ADD f a"), Ok(Value::Integer(0)));
+        assert_ne!(call(client, "KV.GET f").unwrap(), before);
+    });
+}
