@@ -17,9 +17,11 @@ fn backup_and_export_have_the_union_of_the_siblings() {
     let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
     let client = &mut cluster.client(1);
     run_all(client, "BF.INSERT one CAPACITY 2 ERROR 1e-6 ITEMS a b c\nBF.MADD other d e");
+    let absence = client.run("KV.GET f").unwrap();
+    let token = absence.last_string().unwrap();
     for key in ["one", "other"] {
         let Value::Bulk(filter) = client.run(&format!("GET {key}")).unwrap() else { panic!() };
-        let written = client.call(&[b"KV.SET", &b"f"[..], &filter, b"CONTEXT", b""]).unwrap();
+        let written = client.call(&[b"KV.SET", &b"f"[..], &filter, b"CONTEXT", token]).unwrap();
         assert_eq!(written.error_code(), None, "{written:?}");
     }
     assert_eq!(client.run("GET f").unwrap(), client.run("GET other").unwrap());

@@ -156,6 +156,17 @@ def search(client: redis.Redis | redis.RedisCluster) -> int:
     return 33
 
 
+def bloom_filters(client: redis.Redis | redis.RedisCluster) -> int:
+    filters = client.bf()
+    assert filters.create("py-seen", 0.001, 2, expansion=3)
+    assert filters.madd("py-seen", "a", "b", "c", "a") == [1, 1, 1, 0]
+    assert filters.mexists("py-seen", "c", "d") == [1, 0]
+    info = filters.info("py-seen")
+    assert (info.capacity, info.filterNum, info.insertedNum) == (8, 2, 3)
+    assert client.delete("py-seen") == 1
+    return 5
+
+
 def main():
     kind, address = sys.argv[1:]
     host, port = address.rsplit(":", 1)
@@ -163,7 +174,7 @@ def main():
     client = library(host=host, port=int(port))
     count = play(client, kind) + own_methods(client, kind)
     if "CLIENTS_WITHOUT_MODULES" not in os.environ:
-        count += documents(client) + search(client)
+        count += documents(client) + search(client) + bloom_filters(client)
     client.close()
     print(f"client redis-py {redis.__version__} {kind} ok ({count} commands)")
 
