@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufWriter, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,7 +83,10 @@ pub(super) fn sync(server: &Server, session: &mut Session, out: &mut Reply) {
     let node = LocalRequester::new(server.node.clone(), session.settings.databases, libraries);
     let client = session.client.clone();
     let spawned = thread::spawn("kvorum-export", move || {
-        if let Err(error) = node.runtime.clone().enter(|| send_export(node, &client.replies)) {
+        let export = || node.runtime.clone().enter(|| send_export(node, &client.replies));
+        // After a panic, too, the client must not wait for the rest.
+        let sent = catch_unwind(AssertUnwindSafe(export));
+        if let Err(error) = sent.unwrap_or_else(|_| Err(io::Error::other("it has panicked"))) {
             warn!(client = client.id, %error, "export for SYNC failed; closing the connection");
             client.request_close(CloseRequest::Kill);
         }
@@ -200,6 +204,8 @@ impl LocalRequester {
         let (database, placement) = (self.database, self.node.cluster.key_placement());
         match spec.name {
             "function|dump" => out.bulk(&self.libraries),
+            // Only a warning would name them, and none is shown.
+            "ft._list" => out.array(0),
             "select" => match str::from_utf8(args[1]).ok().and_then(|it| it.parse::<u8>().ok()) {
                 Some(number) if u16::from(number) < self.databases => {
                     self.database = Database(number);
