@@ -94,7 +94,10 @@ impl DataLimiter {
     fn poll_undersized(&self, own: u64, agreed: u64) {
         let is_undersized = &self.cluster.is_undersized;
         let was = is_undersized.load(Ordering::Acquire);
-        let is_full = || self.engine.store.is_full() || self.engine.indexes.lacks_room();
+        let (groups, engine) = (self.engine.attached(), &self.engine);
+        let has_refused = |it: &&Arc<Engine>| it.has_refused_value.swap(false, Ordering::Relaxed);
+        let refusals = groups.iter().chain([engine]).filter(has_refused).count();
+        let is_full = || engine.store.is_full() || engine.indexes.lacks_room() || refusals > 0;
         let is = is_clearly_lower(own, agreed) && (was || is_full());
         if is_undersized.swap(is, Ordering::AcqRel) != is {
             self.cluster.update_local_state(&self.engine);
@@ -120,6 +123,8 @@ impl DataLimiter {
         let engines = groups.iter().chain([&self.engine]);
         let stores: Vec<&Arc<Store>> = engines.map(|engine| engine.store()).collect();
         Store::share_disk(&stores, own.disk);
+        let least = [limits.memory, limits.disk].into_iter().filter(|&limit| limit > 0).min();
+        stores.iter().for_each(|store| store.limit_value_size(least.map(|limit| limit as usize)));
         let of_keyspaces = topology.keyspaces().all().iter().filter_map(|one| one.policy);
         let policies: Vec<_> = of_keyspaces.chain([policy]).collect();
         let evicts =

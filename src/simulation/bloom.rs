@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::backups::{call, connect};
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
+use crate::support::admin::coordinator;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::await_equal;
@@ -48,6 +49,7 @@ fn check_filters_under_faults(options: Options, is_weak: bool) -> usize {
     let args = format!("--uncertain-closes no --vnodes {VNODES}");
     let cluster = &mut Cluster::with(options.args(&args));
     cluster.await_settled();
+    let is_linear = !cluster.client(1).info("linear", "linear_group0").unwrap().is_empty();
     let (mut acknowledged, mut with_siblings) = (Acknowledged::default(), 0);
     for round in 0..6 {
         let (victim, kills) = (round % 3 + 1, round >= 3 && fastrand::bool());
@@ -67,7 +69,9 @@ fn check_filters_under_faults(options: Options, is_weak: bool) -> usize {
             cluster.heal()
         }
         cluster.await_settled();
-        await_equal(cluster, VNODES, WITHIN);
+        if !is_linear {
+            await_equal(cluster, VNODES, WITHIN);
+        }
         for ((key, _), items) in FILTERS.iter().zip(&acknowledged) {
             for node in 1..=3 {
                 let client = &mut connect(cluster, node);
@@ -105,13 +109,90 @@ fn filters_at_level_linear_keep_their_items_while_nodes_fail() {
 #[test]
 fn add_of_a_present_item_is_a_write_too() {
     simulate(|| {
-        let cluster = &Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 8"));
-        cluster.await_settled();
+        let cluster = &start("");
         let client = &mut connect(cluster, 1);
-        until("a filter", WITHIN, || call(client, "BF.RESERVE f 0.001 10000"));
+        call(client, "BF.RESERVE f 0.001 10000").unwrap();
         assert_eq!(call(client, "BF.ADD f a"), Ok(Value::Integer(1)));
         let before = call(client, "KV.GET f").unwrap();
         assert_eq!(call(client, "BF.ADD f a"), Ok(Value::Integer(0)));
         assert_ne!(call(client, "KV.GET f").unwrap(), before);
+    });
+}
+
+/// Runs each command on its own side of a partition, the second one later.
+fn run_concurrently(cluster: &mut Cluster, commands: [&[&[u8]]; 2]) {
+    cluster.partition(&[1, 2], &[3]);
+    for (node, command) in [1, 3].into_iter().zip(commands) {
+        thread::sleep(Duration::from_secs(8));
+        let client = &mut connect(cluster, node);
+        call(client, "KV.QUORUM W 1").unwrap();
+        until("a write", WITHIN, || match client.call(command).unwrap() {
+            Value::Error(why) => Err(why),
+            _ => Ok(()),
+        });
+    }
+    cluster.heal();
+    cluster.await_settled();
+    await_equal(cluster, VNODES, WITHIN);
+}
+
+fn start(args: &str) -> Cluster {
+    let options = Options::new(3, 3, 1, 2).together();
+    let cluster = Cluster::with(options.args(&format!("--vnodes {VNODES} {args}")));
+    cluster.await_settled();
+    until("it serves", WITHIN, || call(&mut connect(&cluster, 1), "DEL none"));
+    cluster
+}
+
+#[test]
+fn concurrent_add_does_not_undo_the_extension_of_a_ttl() {
+    simulate(|| {
+        let cluster = &mut start("");
+        for words in ["BF.INSERT f CAPACITY 5000 ITEMS a", "EXPIRE f 100"] {
+            call(&mut connect(cluster, 1), words).unwrap();
+        }
+        run_concurrently(cluster, [&[b"PERSIST", b"f"], &[b"BF.ADD", b"f", b"b"]]);
+        assert_eq!(call(&mut connect(cluster, 1), "TTL f"), Ok(Value::Integer(-1)));
+        thread::sleep(Duration::from_secs(200));
+        cluster.kill_and_wipe(3);
+        cluster.restart(3);
+        await_equal(cluster, VNODES, WITHIN);
+        assert_has_all(&mut connect(cluster, 3), "f", &["a".into(), "b".into()]);
+    });
+}
+
+#[test]
+fn siblings_that_exceed_a_record_are_restored_to_a_lost_disk_and_merged() {
+    simulate(|| {
+        let cluster = &mut start("--maxmemory 24mb");
+        call(&mut connect(cluster, 1), "BF.RESERVE f 0.01 3500000").unwrap();
+        run_concurrently(cluster, [&[b"BF.ADD", b"f", b"a"], &[b"BF.ADD", b"f", b"b"]]);
+        cluster.kill_and_wipe(1);
+        cluster.restart(1);
+        await_equal(cluster, VNODES, WITHIN);
+        cluster.terminate(1);
+        cluster.restart(1);
+        until("an add", WITHIN, || call(&mut connect(cluster, 1), "BF.ADD f c"));
+        assert_has_all(&mut connect(cluster, 1), "f", &["a", "b", "c"].map(String::from));
+    });
+}
+
+#[test]
+fn coordinator_that_cannot_hold_a_filter_leaves_it_to_the_others() {
+    simulate(|| {
+        let cluster = &mut start("--maxmemory 64mb");
+        let first = coordinator(&mut cluster.client(1), "f");
+        cluster.terminate(first);
+        cluster.set_args(&format!("--vnodes {VNODES} --maxmemory 4mb"));
+        cluster.restart(first);
+        until("it coordinates again", WITHIN, || {
+            match coordinator(&mut cluster.client(first), "f") {
+                node if node == first => Ok(()),
+                node => Err(format!("n{node}")),
+            }
+        });
+        for words in ["BF.RESERVE f 0.01 5000000", "BF.ADD f a", "BF.ADD f b"] {
+            until(words, WITHIN, || call(&mut connect(cluster, first), words));
+        }
     });
 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use kvorum_base::limits::{REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX};
 use kvorum_command::spec::parse::is_keyword;
+use kvorum_command::string::bloom;
 use kvorum_command::table::resolve;
 use kvorum_json::rounding::has_rounded_number;
 use kvorum_rdb::payload;
@@ -419,7 +420,7 @@ impl<'t> Replayer<'t> {
             };
             let commands = self.batch.remove(&scope).unwrap_or_default();
             for (reply, origin) in replies.into_iter().zip(origins) {
-                let Err(why) = successful(reply) else { continue };
+                let Some(why) = failure_in(reply) else { continue };
                 let command = commands[origin.unwrap_or(0)].describe();
                 if origin.is_none() {
                     return Err(diverged(format!("the progress marker of {command}: {why}")).into());
@@ -578,5 +579,15 @@ fn describe_command(database: u64, args: &[Bytes]) -> String {
     match key_at.and_then(|at| words.get(at)) {
         Some(key) => format!("{name} on {}", describe_key(database, key)),
         None => name,
+    }
+}
+
+/// Why a replayed command has not done what it did at the source. BF.MADD and BF.INSERT end their
+/// replies with the error. A filter that is full here was full there, which Redis logs all the same.
+fn failure_in(reply: RespValue) -> Option<io::Error> {
+    let last = reply.as_items().and_then(<[_]>::last).unwrap_or(&reply);
+    match last {
+        RespValue::Error(text) if text != bloom::FULL.as_bytes() => successful(last.clone()).err(),
+        _ => None,
     }
 }

@@ -518,7 +518,8 @@ impl Entry {
         if self.is_partly_expired(now) {
             return self.clone().without_expired(now).visible(now);
         }
-        let winning_meta = self.meta.iter().rev().find(|meta| self.has_kind(meta.kind));
+        let metas = self.meta.iter().filter(|meta| self.has_kind(meta.kind));
+        let winning_meta = metas.max_by_key(|meta| self.meta_rank(meta));
         let (kind, expire_at) = match winning_meta {
             Some(meta) => (meta.kind, self.effective_expiry(meta)),
             None => (self.last_written_kind()?, None),

@@ -10,17 +10,22 @@
 //!
 //! A later TTL that was set before the expiry supersedes the earlier one. A write first removes the
 //! expired part of a partly expired key; otherwise an EXPIRE would extend both parts.
+//!
+//! An add to a Bloom filter repeats the TTL that it has seen, and must not undo an extension that it
+//! has not. So of the concurrent TTLs of a filter, the longest counts as the latest.
 
 use smallvec::SmallVec;
 
 use kvorum_base::time::{Dot, Hlc, UnixMs};
 
+use kvorum_bloom::filter::MAGIC as BLOOM_MAGIC;
 use kvorum_causality::context::CausalContext;
 
 use super::collection::cell::{for_each_cell_dot, register_of};
 use super::collection::leaf::CellUpdate;
 use super::entry::{Entry, KeyMeta};
 use super::fragment::RemovedElements;
+use super::register::CounterBase;
 
 /// Data removed because it expired: its writes and the names of its elements.
 #[derive(Default)]
@@ -39,6 +44,15 @@ struct ElapsedTtls {
 }
 
 impl Entry {
+    /// The order in which versions of the metadata supersede each other.
+    pub(super) fn meta_rank(&self, meta: &KeyMeta) -> (u64, Dot) {
+        let is_filter = self.collections.is_empty()
+            && matches!(self.string.siblings().last().map(|it| &it.base),
+                Some(CounterBase::Value(string)) if string.as_packed().bytes.starts_with(BLOOM_MAGIC));
+        let lifetime = meta.expire_at.map_or(u64::MAX, |at| at.0);
+        (if is_filter && meta.specifies_ttl() { lifetime } else { 0 }, meta.dot)
+    }
+
     #[inline]
     fn has_elapsed_ttl(&self, now: UnixMs) -> bool {
         self.meta.iter().any(|meta| meta.expire_at.is_some_and(|at| at <= now))
@@ -58,7 +72,7 @@ impl Entry {
             }
             // Metadata with an unspecified TTL defers to the TTLs of its own type.
             let supersedes = |later: &KeyMeta| {
-                meta.dot < later.dot
+                self.meta_rank(meta) < self.meta_rank(later)
                     && later.dot.hlc <= last
                     && (later.specifies_ttl() || later.kind != meta.kind)
             };

@@ -214,7 +214,8 @@ impl OmissionSearch<'_> {
             }
         }
         // Metadata is dropped without a write if it has lost, or has outlived the values.
-        let winning_meta = holder.meta.last().filter(|_| !lacks_value);
+        let winning_meta =
+            holder.meta.iter().max_by_key(|meta| holder.meta_rank(meta)).filter(|_| !lacks_value);
         winning_meta.and_then(|meta| missing(meta.dot)).into_iter().for_each(visit);
     }
 }

@@ -2,15 +2,17 @@
 //! reader needs it in memory, or in one frame.
 //!
 //! ```text
-//!  Elements 0 │ Elements 1 │ … │ Changes │ … │ End       the state exists only after End
+//!  Elements 0 │ Elements 1 │ … │ Sibling │ … │ Changes │ … │ End      the state exists only after End
 //!
 //!  tag 7 │ key, varint-prefixed │ index varint │ type u8 │ body
 //!  type  0 Elements   an entry; only the first has the context, the metadata and the string
 //!        1 Changes    records to merge into the state, each varint-prefixed
 //!        2 End        nothing
+//!        3 Sibling    an entry with a further sibling, if all together exceed a record
 //! ```
 
 use kvorum_base::hash::HashSeed;
+use kvorum_base::limits::RECORD_SIZE_MAX;
 use kvorum_base::threshold::Threshold;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 
@@ -18,9 +20,14 @@ use super::collection::cell::cell_to_update;
 use super::entry::Entry;
 use super::paging::MemoryCap;
 use super::record::{self, STATE_PART, decode_key};
+use super::register::{Register, Sibling};
 
 /// An entry whose collections have this many bytes is logged and repaired in parts.
 const IN_PARTS_SIZE_MIN: Threshold = Threshold { product: 8 << 20, tests: 64 << 10 };
+
+/// Above this size, the siblings of a string take a part each. No command makes them that large, but
+/// concurrent writes can.
+const SIBLINGS_SIZE_MAX: Threshold = Threshold { product: RECORD_SIZE_MAX, tests: 8 << 20 };
 
 /// Approximate bytes of elements per part.
 pub(super) const PART_SIZE: Threshold = Threshold { product: 256 << 10, tests: 2 << 10 };
@@ -31,6 +38,7 @@ const ELEMENTS_PER_CHECK: usize = 256;
 const ELEMENTS: u8 = 0;
 const CHANGES: u8 = 1;
 const END: u8 = 2;
+const SIBLING: u8 = 3;
 
 /// One part of a state.
 #[derive(Debug)]
@@ -45,6 +53,7 @@ pub struct StatePart<'a> {
 #[derive(Debug)]
 enum PartBody<'a> {
     Elements(Box<Entry>),
+    Sibling(Box<Entry>),
     Changes(&'a [u8]),
     End,
 }
@@ -68,6 +77,9 @@ impl<'a> StatePart<'a> {
         let index = cursor.varint()?;
         let body = match cursor.u8()? {
             ELEMENTS => PartBody::Elements(Box::new(Entry::decode_with_seed(cursor.rest(), seed)?)),
+            SIBLING if index > 0 => {
+                PartBody::Sibling(Box::new(Entry::decode_with_seed(cursor.rest(), seed)?))
+            }
             CHANGES if index > 0 => PartBody::Changes(cursor.rest()),
             END if index > 0 => cursor.end().map(|()| PartBody::End)?,
             _ => return Err(WireError::Malformed("type of a part")),
@@ -86,6 +98,23 @@ impl Entry {
     pub fn needs_parts(&self) -> bool {
         self.collections.iter().map(|collection| collection.size()).sum::<usize>()
             >= IN_PARTS_SIZE_MIN.get()
+            || self.has_oversized_siblings()
+    }
+
+    fn has_oversized_siblings(&self) -> bool {
+        self.string.siblings().len() > 1 && self.string.size() > SIBLINGS_SIZE_MAX.get()
+    }
+
+    /// Its string with only the sibling number `nth`, if each takes a part.
+    fn sibling_part(&self, nth: usize) -> Option<Register> {
+        let sibling = self.string.siblings().get(nth).filter(|_| self.has_oversized_siblings());
+        sibling.cloned().map(Register::from_sibling)
+    }
+
+    /// Its size with only the largest sibling of its string.
+    pub fn size_without_siblings(&self) -> usize {
+        let largest = self.string.siblings().iter().map(Sibling::size).max().unwrap_or(0);
+        self.size().saturating_sub(self.string.size() - largest)
     }
 
     /// Approximately the size of the largest record that its state is logged in.
@@ -116,12 +145,14 @@ pub struct PartEncoder<'k> {
     index: u64,
     /// The collection and the index at which the next elements start.
     next: (usize, usize),
+    /// The last sibling of the string that it has encoded.
+    sibling: usize,
 }
 
 impl<'k> PartEncoder<'k> {
     /// Starts a state of `key`.
     pub const fn new(key: &'k [u8]) -> PartEncoder<'k> {
-        PartEncoder { key, index: 0, next: (0, 0) }
+        PartEncoder { key, index: 0, next: (0, 0), sibling: 0 }
     }
 
     fn begin_part(&mut self, kind: u8, out: &mut impl WireWrite) {
@@ -140,7 +171,7 @@ impl<'k> PartEncoder<'k> {
             (0, _) => Entry {
                 context: entry.context.clone(),
                 meta: entry.meta.clone(),
-                string: entry.string.clone(),
+                string: entry.sibling_part(0).unwrap_or_else(|| entry.string.clone()),
                 ..Entry::new()
             },
             (_, Some(collection)) => {
@@ -149,7 +180,13 @@ impl<'k> PartEncoder<'k> {
                 self.next = if next < collection.len() { (nth, next) } else { (nth + 1, 0) };
                 Entry { collections: [elements].into(), ..Entry::new() }
             }
-            (_, None) => return false,
+            (_, None) => {
+                let Some(string) = entry.sibling_part(self.sibling + 1) else { return false };
+                self.sibling += 1;
+                self.begin_part(SIBLING, out);
+                Entry { string, ..Entry::new() }.encode(out);
+                return true;
+            }
         };
         part.drop_empty();
         self.begin_part(ELEMENTS, out);
@@ -196,11 +233,27 @@ impl PartAssembly {
         self.next_index += 1;
         match part.body {
             PartBody::Elements(elements) => self.add_elements(*elements, part.index == 0),
+            PartBody::Sibling(part) => self.add_sibling(&part.string),
             PartBody::Changes(changes) => {
                 self.complete_elements();
                 self.entry.merge_changes(changes, &mut self.cap)
             }
             PartBody::End => Ok(()),
+        }
+    }
+
+    fn add_sibling(&mut self, part: &Register) -> Result<(), WireError> {
+        let Entry { string, context, .. } = &mut self.entry;
+        match (string.siblings(), part.siblings()) {
+            ([.., last], [next])
+                if !self.has_all_elements
+                    && last.dot < next.dot
+                    && part.verify(|dot| context.contains(dot)) =>
+            {
+                string.push(next.clone());
+                Ok(())
+            }
+            _ => Err(WireError::Malformed("sibling in a part")),
         }
     }
 

@@ -62,6 +62,9 @@ pub enum Flag {
     /// It may log stored strings or elements again, to move them or change a TTL. Kvorum-specific
     /// and not reported by `COMMAND INFO`.
     LogsStoredData,
+    /// It may store a value of a size that it only names, so the memory is checked after each call.
+    /// Kvorum-specific and not reported by `COMMAND INFO`.
+    ReservesMemory,
 }
 
 impl Flag {

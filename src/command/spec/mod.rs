@@ -282,11 +282,16 @@ impl Spec {
     }
 
     /// Whether a request's only key is its first argument, and one call of its handler completes
-    /// it: it neither blocks nor builds a collection.
+    /// it: it neither blocks, nor builds a collection, nor reserves memory.
     #[inline]
     pub fn has_one_key(&self, args: &[&[u8]]) -> bool {
-        const EXCLUDED: [Flag; 4] =
-            [Flag::Blocking, Flag::BuildsCollection, Flag::Movablekeys, Flag::Pubsub];
+        const EXCLUDED: [Flag; 5] = [
+            Flag::Blocking,
+            Flag::BuildsCollection,
+            Flag::Movablekeys,
+            Flag::Pubsub,
+            Flag::ReservesMemory,
+        ];
         match self.run {
             ExecKind::Slot(_) => {
                 self.is_key_first && !EXCLUDED.into_iter().any(|flag| self.flags.has(flag))

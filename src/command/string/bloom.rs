@@ -33,8 +33,12 @@ pub const MODULE_VERSION: i64 = 20_802;
 const RESERVE: KeyEvent = KeyEvent::new(EventClass::Generic, "bloom.reserve");
 const ADD: KeyEvent = KeyEvent::new(EventClass::Generic, "bloom.add");
 
+/// The error for an item that a filter without scaling has no room for.
+pub const FULL: &str = "ERR non scaling filter is full";
+
 const NOT_FOUND: &str = "ERR not found";
-const TOO_LARGE: &str = "ERR the filter would be larger than 512 MB or half of maxmemory";
+const TOO_LARGE: &str =
+    "ERR the filter would be larger than 512 MB, or a quarter of maxmemory or maxdisk";
 const _: () = assert!(VALUE_SIZE_MAX == 512 << 20, "as in the error");
 
 /// About what a changed byte takes in the record of a patch.
@@ -176,7 +180,7 @@ fn add_items<'a>(
 fn write_added(result: Result<bool, AddError>, out: &mut Reply) {
     match result {
         Ok(is_new) => out.boolean(is_new),
-        Err(AddError::Full) => out.error("ERR non scaling filter is full"),
+        Err(AddError::Full) => out.error(FULL),
         Err(AddError::TooLarge) => out.error(TOO_LARGE),
     }
 }

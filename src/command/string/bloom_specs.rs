@@ -7,7 +7,7 @@ use crate::spec::flags::{Access, AclCategory, Flag};
 use crate::spec::keyspec::KeySpec;
 use crate::spec::{CommandFn, ExecKind, Spec};
 
-use Flag::{Denyoom, Fast, Readonly, Write};
+use Flag::{Denyoom, Fast, Readonly, ReservesMemory, Write};
 
 const BLOOM: &[AclCategory] = &[AclCategory::Bloom];
 
@@ -22,6 +22,10 @@ const fn write_spec(name: &'static str, arity: i32, run: CommandFn, summary: &'s
     read_spec(name, arity, run, summary)
         .flags(&[Write, Denyoom, Fast], BLOOM)
         .keys(const { &[KeySpec::at(1, &[Access::Rw, Access::Exposed, Access::Insert])] })
+}
+
+const fn create_spec(name: &'static str, run: CommandFn, summary: &'static str) -> Spec {
+    write_spec(name, -4, run, summary).flags(&[Write, Denyoom, Fast, ReservesMemory], BLOOM)
 }
 
 const ITEM: Arg = Arg::string("item");
@@ -52,7 +56,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .args(&[KEY, ITEM]),
     read_spec("bf.info", -2, bloom::info, "Describes a Bloom filter")
         .args(&[KEY, Arg::oneof("field", INFO_FIELDS).optional()]),
-    write_spec("bf.insert", -4, bloom::insert, "Adds items, with options for a new Bloom filter")
+    create_spec("bf.insert", bloom::insert, "Adds items, with options for a new Bloom filter")
         .args(&[
             KEY,
             CAPACITY.token("CAPACITY").optional(),
@@ -67,6 +71,6 @@ pub(crate) const SPECS: &[Spec] = &[
         .args(&[KEY, ITEM.multiple()]),
     read_spec("bf.mexists", -3, bloom::mexists, "Checks which items a Bloom filter may have")
         .args(&[KEY, ITEM.multiple()]),
-    write_spec("bf.reserve", -4, bloom::reserve, "Creates an empty Bloom filter")
+    create_spec("bf.reserve", bloom::reserve, "Creates an empty Bloom filter")
         .args(&[KEY, ERROR_RATE, CAPACITY, EXPANSION, NONSCALING]),
 ];

@@ -344,8 +344,8 @@ mod tests {
             assert!(!(writes && reads), "{}", entry.name);
             assert!(!entry.flags.has(Flag::Blind) || writes, "{}", entry.name);
             match entry.run {
-                // Changes to function libraries are forwarded as a transaction.
-                ExecKind::Session(SessionCommand::Function(_)) => {}
+                // Changes to function libraries and to indexes are forwarded as writes of hidden keys.
+                ExecKind::Session(SessionCommand::Function(_) | SessionCommand::Search(_)) => {}
                 ExecKind::Session(_) => assert!(!writes, "{}", entry.name),
                 ExecKind::FanOut(_) | ExecKind::Admin(_) => {
                     assert!(entry.keys.is_empty() && (writes || reads), "{}", entry.name)

@@ -192,6 +192,7 @@ impl<'r> RandomRequest<'r> {
             ("path", _) => &["$", "$.*"],
             ("value", _) if self.words[0].starts_with(b"json.") => &["1", r#""1""#],
             ("encoding", _) => &["u8"],
+            ("error_rate", _) => &["0.1", "1"],
             ("id", _) => &["1", "1", "3", ">"],
             ("last-id", _) => &["3"],
             ("min" | "max" | "start" | "end", ArgKind::String) => &["0", "1", "-", "+"],

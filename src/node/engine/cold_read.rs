@@ -1,6 +1,8 @@
 //! Loads cold values from disk on demand, and makes a batch wait until what it has read is in the
 //! WAL.
 
+use std::sync::atomic::Ordering;
+
 use bytes::BytesMut;
 
 use crate::common::batch::{ADDED_SIZE_MAX, Batch};
@@ -103,11 +105,15 @@ impl Engine {
 
     /// Whether a request would grow a value that is already too large for this node's memory.
     pub(crate) fn is_too_large(&self, request: &Request<'_>, vnode: VnodeId, now: UnixMs) -> bool {
-        self.has_memory_limit()
+        let is_too_large = self.has_memory_limit()
             && request.spec.flags.has(Flag::Denyoom)
             && !self
                 .keys_with_vnodes(request, vnode)
-                .all(|(vnode, key)| self.store.can_hold(vnode, key, now))
+                .all(|(vnode, key)| self.store.can_hold(vnode, key, now));
+        if is_too_large {
+            self.has_refused_value.store(true, Ordering::Relaxed);
+        }
+        is_too_large
     }
 
     /// Whether `predicate` is true for any vnode that a request routed to `vnode` touches.

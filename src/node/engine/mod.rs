@@ -182,6 +182,8 @@ pub struct Engine {
     pub(super) needs_full_disk: AtomicBool,
     /// The memory of the search indexes, those of the groups included.
     pub(crate) indexes: Arc<index_memory::IndexMemory>,
+    /// Whether it has lately refused a write because the value does not fit in its memory.
+    pub(crate) has_refused_value: AtomicBool,
     /// Wakes the task that measures the disk.
     pub(crate) space_changed: Arc<Notify>,
     /// Whether compaction needs the rest of some member's reserve.
@@ -241,6 +243,7 @@ impl Engine {
             log_outages: LogOutages::default(),
             needs_full_disk: AtomicBool::new(false),
             indexes: Arc::default(),
+            has_refused_value: AtomicBool::new(false),
             space_changed: Arc::default(),
             awaits_compaction: AtomicBool::new(false),
             groups_on_disk: AtomicUsize::new(1),

@@ -19,7 +19,6 @@ use kvorum_anti_entropy::key_list::KeySpan;
 use kvorum_anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
 use kvorum_anti_entropy::pending_sync::{PendingSync, SyncSeq};
 use kvorum_base::id::{MemberIndex, VnodeId};
-use kvorum_base::limits::FORWARD_SIZE_MAX;
 use kvorum_base::time::UnixMs;
 use kvorum_causality::watermark::Watermark;
 use kvorum_handoff::rate_control;
@@ -376,14 +375,7 @@ impl ExchangeService {
     /// Reads the entries with these key hashes; `None` if the disk has failed.
     async fn read_entries(&self, vnode: VnodeId, hashes: &[u64]) -> Option<EntryBatch> {
         let mut records = RecordBuffer::default();
-        let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
-            false => records.push(record),
-            true => error!(
-                vnode = vnode.0,
-                bytes = record.len(),
-                "entry exceeds the maximum frame size; left out of the exchange"
-            ),
-        };
+        let mut gather = |record: &[u8]| records.push(record);
         let mut very_large = Vec::new();
         let mut take = |key: &[u8], entry: &Entry| {
             let is_taken = entry.needs_parts();

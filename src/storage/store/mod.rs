@@ -123,6 +123,7 @@ use smallvec::SmallVec;
 use kvorum_base::hash::HashSeed;
 use kvorum_base::id::VnodeId;
 use kvorum_base::id::{Actor, NodeId};
+use kvorum_base::limits::VALUE_SIZE_MAX;
 use kvorum_base::prefetch::prefetch;
 use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_base::unlikely;
@@ -207,6 +208,8 @@ pub struct Store {
     open_documents: OpenDocuments,
     parts: PartStates,
     has_unlinked_member: AtomicBool,
+    /// The size up to which a command may make a value that must fit in memory.
+    value_size_max: AtomicUsize,
     /// The author of this node's writes.
     actor: AtomicU32,
     /// The timestamp of the last fork.
@@ -308,6 +311,7 @@ impl Store {
             actor: AtomicU32::new(0),
             forked_at: AtomicU64::new(0),
             has_unlinked_member: AtomicBool::new(false),
+            value_size_max: AtomicUsize::new(VALUE_SIZE_MAX),
             #[cfg(any(test, feature = "simulation"))]
             moves_eagerly: log.is_some() && overflow::eager_moves::IS_ENABLED.get(),
             log,
@@ -355,6 +359,17 @@ impl Store {
     /// Whether its keys may have siblings: not those of a `linear` group.
     pub fn allows_siblings(&self) -> bool {
         !self.log.as_ref().is_some_and(|log| log.has_entries())
+    }
+
+    /// Sets the least of the cluster's limits for the data, or `None`. A value may take a quarter,
+    /// which leaves room for the siblings of three concurrent writers.
+    pub fn limit_value_size(&self, data_limit: Option<usize>) {
+        let size_max = data_limit.map_or(VALUE_SIZE_MAX, |limit| VALUE_SIZE_MAX.min(limit / 4));
+        self.value_size_max.store(size_max, Ordering::Relaxed);
+    }
+
+    pub(crate) fn value_size_max(&self) -> usize {
+        self.value_size_max.load(Ordering::Relaxed)
     }
 
     /// The signer of context tokens.

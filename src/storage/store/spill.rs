@@ -26,7 +26,6 @@ use crate::log::frame::FrameKind;
 use crate::log::position::LogPosition;
 use kvorum_base::hash::{Digest, HashSeed};
 use kvorum_base::id::VnodeId;
-use kvorum_base::limits::VALUE_SIZE_MAX;
 use kvorum_base::time::UnixMs;
 use kvorum_runtime::lock::Mutex;
 use kvorum_value::entry::Entry;
@@ -386,14 +385,6 @@ impl Store {
         keys + size <= budget.max(self.spill_lower_bound())
     }
 
-    /// The size of a value that leaves half of the memory to the others.
-    pub(crate) fn value_size_max(&self) -> usize {
-        match self.sweep.budget().max(self.sweep.total_budget()) {
-            budget if self.sweep.has_budget() => VALUE_SIZE_MAX.min(budget / 2),
-            _ => VALUE_SIZE_MAX,
-        }
-    }
-
     /// Whether the store is over its memory budget, or has been.
     #[inline]
     pub fn may_lack_memory(&self) -> bool {
@@ -509,7 +500,8 @@ fn size_of_value(block: &Block) -> usize {
         Encoding::Plain(plain) => plain.value.bytes.len(),
         Encoding::Entry(bytes) => bytes.len(),
         Encoding::Large(entry) if entry.is_paged_by_chunks() => 0,
-        Encoding::Large(entry) => entry.size(),
+        // A write replaces the siblings of a string by one value.
+        Encoding::Large(entry) => entry.size_without_siblings(),
         Encoding::ColdPlain(stub) => stub.len,
         Encoding::ColdEntry(stub) => stub.len,
     }

@@ -135,3 +135,21 @@ fn stepwise_merge_equals_the_merge_of_a_record() {
         });
     }
 }
+
+#[test]
+fn siblings_that_exceed_a_record_take_a_part_each() {
+    let (mut merged, mut rng) = (Entry::new(), Rng::with_seed(1));
+    for node in 1..=3 {
+        let value = Vec::from_iter((0..3 << 20).map(|_| rng.u8(..))).into();
+        let put = Mutation::Put { value, expire: crate::mutation::Expire::Clear };
+        assert!(!merged.needs_parts());
+        merged.merge(&entry(&[(put, dot(5, node))]));
+    }
+    let mut parts = parts_of(&merged);
+    assert!(merged.needs_parts() && parts.iter().all(|part| part.len() < 4 << 20));
+    assert_eq!(Vec::from_iter(parts.iter().map(|part| part[4])), [0, 3, 3, 2]);
+    assert!(assemble(&parts, SEED, MemoryCap::default()) == Ok(merged));
+    parts.swap(1, 2);
+    (parts[1][3], parts[2][3]) = (1, 2);
+    assert!(assemble(&parts, SEED, MemoryCap::default()).is_err());
+}

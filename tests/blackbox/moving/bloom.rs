@@ -5,6 +5,7 @@ use std::fs;
 use super::{run_all, succeed};
 use crate::support::client::{Client, Value, encode};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::hosts::tool_at;
 
 fn assert_has(client: &mut Client, items: &str) {
     let found = vec![Value::Integer(1); items.split(' ').count()];
@@ -42,21 +43,36 @@ fn backup_and_export_have_the_union_of_the_siblings() {
 }
 
 #[test]
-fn import_replays_the_commands_of_filters() {
-    let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
-    let commands = "BF.RESERVE f 0.0001 2\nBF.ADD f a\nBF.MADD f b c\nBF.INSERT f NOCREATE ITEMS d";
-    let (path, mut log) = (dir.path().join("appendonly.aof"), Vec::new());
-    commands.lines().for_each(|line| encode(&Vec::from_iter(line.split(' ')), &mut log));
-    fs::write(&path, log).unwrap();
-    succeed(&cluster, &["import", path.to_str().unwrap()]);
+fn import_replays_adds_and_stops_only_at_one_that_the_source_has_taken() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 16mb"));
+    let dir = tempfile::tempdir().unwrap();
+    let import = |commands: &str| {
+        let (path, mut log) = (dir.path().join("appendonly.aof"), Vec::new());
+        commands.lines().for_each(|line| encode(&Vec::from_iter(line.split(' ')), &mut log));
+        fs::write(&path, log).unwrap();
+        run_all(&mut cluster.client(1), "FLUSHALL");
+        tool_at(&[
+            "import",
+            path.to_str().unwrap(),
+            "--port",
+            &cluster.address(1).port().to_string(),
+        ])
+    };
+    let (status, output) = import(
+        "BF.RESERVE f 0.0001 4 NONSCALING\nBF.ADD f a\nBF.MADD f b c\n\
+         BF.INSERT f NOCREATE ITEMS d full\nBF.ADD f full",
+    );
+    assert!(status.success(), "{output}");
     assert_has(&mut cluster.client(1), "a b c d");
+    let (status, output) = import("BF.RESERVE f 0.0001 1 EXPANSION 10000000\nBF.MADD f a b");
+    assert!(!status.success() && output.contains("a quarter of maxmemory"), "{output}");
 }
 
 #[test]
-fn filter_beyond_half_of_maxmemory_is_refused_and_a_cold_one_is_loaded() {
+fn filter_beyond_a_quarter_of_maxmemory_is_refused_and_a_cold_one_is_loaded() {
     let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 16mb"));
     let client = &mut cluster.client(1);
-    let is_refused = |reply: Value| reply.text().contains("half of maxmemory");
+    let is_refused = |reply: Value| reply.text().contains("a quarter of maxmemory");
     assert!(is_refused(client.run("BF.RESERVE f 0.01 10000000").unwrap()));
     run_all(client, "BF.INSERT f CAPACITY 1 EXPANSION 10000000 ERROR 0.0001 ITEMS a");
     let before = client.run("GET f").unwrap();
