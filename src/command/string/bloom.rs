@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use kvorum_base::events::EventClass;
-use kvorum_base::limits::VALUE_SIZE_MAX;
+use kvorum_base::limits::{RECORD_SIZE_MAX, VALUE_SIZE_MAX};
 use kvorum_base::time::UnixMs;
 use kvorum_bloom::editor::{AddError, FilterEditor};
 use kvorum_bloom::filter::{BloomFilter, FilterOptions};
@@ -37,9 +37,12 @@ const ADD: KeyEvent = KeyEvent::new(EventClass::Generic, "bloom.add");
 pub const FULL: &str = "ERR non scaling filter is full";
 
 const NOT_FOUND: &str = "ERR not found";
+
+/// The siblings of three concurrent writers fit in one record, so a quorum read can fetch them.
+const FILTER_SIZE_MAX: usize = RECORD_SIZE_MAX / 3;
 const TOO_LARGE: &str =
-    "ERR the filter would be larger than 512 MB, or a quarter of maxmemory or maxdisk";
-const _: () = assert!(VALUE_SIZE_MAX == 512 << 20, "as in the error");
+    "ERR the filter would be larger than 240 MB, or a quarter of maxmemory or maxdisk";
+const _: () = assert!(FILTER_SIZE_MAX == 240 << 20, "as in the error");
 
 /// About what a changed byte takes in the record of a patch.
 const PIECE_SIZE: usize = 6;
@@ -102,11 +105,15 @@ pub(super) fn merged_filter<'a>(
     }
 }
 
+fn filter_size_max(views: &dyn KeyReader) -> usize {
+    FILTER_SIZE_MAX.min(views.value_size_max())
+}
+
 fn empty_filter<'a>(
     views: &dyn KeyReader,
     options: &FilterOptions,
 ) -> Result<Vec<u8>, CommandError<'a>> {
-    BloomFilter::empty_string(options, views.value_size_max())
+    BloomFilter::empty_string(options, filter_size_max(views))
         .ok_or(CommandError::Custom(TOO_LARGE))
 }
 
@@ -144,7 +151,7 @@ fn add_items<'a>(
         (StoredFilter::Single(string), _) => (string, None),
     };
     let mut editor = FilterEditor::new(&string).ok_or(CommandError::WrongType)?;
-    let (mut results, size_max) = (Vec::with_capacity(items.len()), views.value_size_max());
+    let (mut results, size_max) = (Vec::with_capacity(items.len()), filter_size_max(views));
     for item in items {
         results.push(editor.add(ItemHash::of(item), size_max));
         if results.last().is_some_and(Result::is_err) {

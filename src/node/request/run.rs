@@ -27,6 +27,7 @@ use kvorum_base::time::UnixMs;
 use kvorum_base::unlikely;
 use kvorum_command::args::blocking::is_null_reply;
 use kvorum_command::spec::ExecKind;
+use kvorum_command::spec::flags::Flag;
 use kvorum_command::spec::handler::AtomicCommand;
 use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_coordinator::replica_set::ReplicaSet;
@@ -159,6 +160,8 @@ impl Run {
         let Request { spec, args, slot, .. } = *offered.request;
         let keys: &[LocatedKey<'_>] = match spec.has_one_key(args) {
             true => &[router.cluster.locate(args[1], slot)],
+            // Only the general path counts the memory of each request.
+            false if spec.flags.has(Flag::ReservesMemory) => return None,
             false => &offered.keys(router)?,
         };
         if unlikely!(router.groups.contains(VnodeId(0))) {
