@@ -93,7 +93,7 @@ fn pipeline_of_reserves_keeps_near_maxmemory() {
     let client = &mut cluster.client(1);
     let reserve =
         |nth| ["BF.RESERVE", &format!("f{nth}"), "0.01", "5000000"].map(String::from).to_vec();
-    let replies = client.pipeline((0..40).map(reserve).collect()).unwrap();
+    let replies = client.pipeline(Vec::from_iter((0..40).map(reserve))).unwrap();
     assert_eq!(replies, vec![Value::ok(); 40]);
     let status = format!("/proc/{}/status", client.info("server", "process_id").unwrap());
     let status = fs::read_to_string(status).unwrap();
