@@ -32,8 +32,8 @@ fn fits(transcript: &Transcript, nodes: usize) -> bool {
 
 fn start_with_defaults(nodes: usize) -> (Cluster, usize) {
     // A transcript for one node shows the default number of vnodes.
-    let vnodes = if nodes == 1 { "" } else { "--vnodes 32" };
-    start(options(nodes, "").args(&format!("--level linear {vnodes}")))
+    let vnodes = if nodes == 1 { "--vnodes 256" } else { "" };
+    start(options(nodes, "").args(vnodes))
 }
 
 /// Replays every transcript through the node that `choose` derives from the leader.
