@@ -66,12 +66,11 @@ def run(options: Options) -> Rows:
             call(node.port, *CREATE.split())
             call(node.port, "FT.SEARCH", "docs", "*", "LIMIT", 0, 0)
             built = {"seconds": time.monotonic() - began, "index, MiB": index_bytes(node) / MIB}
-            yield f"building the index of {count:,} such hashes", built
             yield "ten sorted hits of a tag", cost(node, sorted_hits(count // 100, 10_000), 1)
             send_all(node.port, (["PEXPIRE", f"doc:{nth}", 1_000] for nth in range(count)))
             until("all have expired", lambda: call(node.port, "DBSIZE") == "0", 600)
             node.await_idle()
-            yield "after they have expired", {"index, MiB": index_bytes(node) / MIB}
+            left = {"index, MiB": index_bytes(node) / MIB}
             yield "the same HSET with the index", cost(node, documents(count), 100)
         for size in (count // 100, count // 10):
             with node:
@@ -79,6 +78,8 @@ def run(options: Options) -> Rows:
                 numbered = enumerate(vectors(size, seed=1))
                 send_all(node.port, (["HSET", f"vector:{nth}", "v", it] for nth, it in numbered))
                 name = f"KNN of {size:,} vectors of {DIMENSIONS} floats"
-                yield name, cost(node, neighbours(200), 1) | {"index, MiB": index_bytes(node) / MIB}
+                yield name, cost(node, neighbours(200), 1)
+        yield f"building the index of {count:,} such hashes", built
+        yield "that index after they have expired", left
 
     return take_turns([kvorum(options, "Kvorum")], phases, min(options.rounds, 3))
