@@ -41,7 +41,11 @@ fn assert_has_all(client: &mut Client, key: &str, items: &[String]) {
     let words = format!("BF.MEXISTS {key} absent {}", items.join(" "));
     let Value::Array(found) = until(key, WITHIN, || call(client, &words)) else { panic!() };
     let missing = items.iter().zip(&found[1..]).find(|(_, found)| **found != Value::Integer(1));
-    assert_eq!((&found[0], missing), (&Value::Integer(0), None), "{key}");
+    assert_eq!(missing, None, "{key}");
+    // A union overfills the layers of a small filter, which then has false positives.
+    if key == FILTERS[1].0 {
+        assert_eq!(found[0], Value::Integer(0));
+    }
 }
 
 /// Returns how many of the checks have met siblings.

@@ -358,6 +358,21 @@ fn leader_with_a_low_maxmemory_leaves_writes_and_searches_to_the_others() {
 }
 
 #[test]
+fn search_at_level_quorum_misses_no_write_of_a_second_coordinator() {
+    simulate(|| {
+        let cluster = &mut start(Options::new(3, 3, 2, 2));
+        search_during(cluster, [1, 2], |cluster| {
+            cluster.partition(&[3], &[1, 2]);
+            thread::sleep(Duration::from_secs(5));
+            cluster.heal();
+            cluster.partition(&[3], &[2]);
+            thread::sleep(Duration::from_secs(10));
+            cluster.heal();
+        });
+    });
+}
+
+#[test]
 fn search_fails_while_an_only_replica_is_down() {
     simulate(|| {
         let cluster = &mut start(Options::new(3, 1, 1, 1));

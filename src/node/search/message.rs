@@ -6,11 +6,14 @@
 //!  cursor   2 │ is RESP3 u8 │ id v │ 0 to delete, 1 to read, or 2 + count v │ index name s
 //!  confirm  3 │ id of the definition u128, or 0 for none │ index name s
 //!  slice    4 │ id of the reply v │ offset v
+//!  unlinked 5 │ nodes v × u16
 //!  answers  [partial result s] │ vnodes left │ is building u8 │ reason s │ built share, bits u64
 //!  vnodes   ranges v × (first u16 │ last u16)
 //! ```
 
-use kvorum_base::id::VnodeId;
+use std::collections::BTreeSet;
+
+use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_base::limits::VNODES_MAX;
 use kvorum_base::wire::{Cursor, WireError, WireWrite};
 use kvorum_resp::reply::Protocol;
@@ -43,6 +46,10 @@ pub(super) enum SearchMessage<'a> {
     Confirm {
         index: &'a [u8],
         id: Option<DefinitionId>,
+    },
+    /// The reply says whether the node has no link to any of these.
+    Unlinked {
+        nodes: BTreeSet<NodeId>,
     },
     /// Asks for more of a long reply.
     Slice {
@@ -105,6 +112,11 @@ impl<'a> SearchMessage<'a> {
                 out.put(&id.unwrap_or(0).to_le_bytes());
                 out.put_bytes(index);
             }
+            SearchMessage::Unlinked { nodes } => {
+                out.put_u8(5);
+                out.put_varint(nodes.len() as u64);
+                nodes.iter().for_each(|node| out.put_u16(node.0));
+            }
             SearchMessage::Slice { id, offset } => {
                 out.put_u8(4);
                 out.put_varint(*id);
@@ -138,6 +150,9 @@ impl<'a> SearchMessage<'a> {
                 index: at.bytes()?,
             },
             4 => SearchMessage::Slice { id: at.varint()?, offset: at.varint()? as usize },
+            5 => SearchMessage::Unlinked {
+                nodes: (0..at.varint()?).map(|_| at.u16().map(NodeId)).collect::<Result<_, _>>()?,
+            },
             _ => return Err(WireError::Malformed("request of a search")),
         };
         at.end().map(|()| message)
@@ -230,6 +245,7 @@ mod tests {
         for (message, bytes) in [
             (SearchMessage::Refresh, &[0][..]),
             (query, &of_query),
+            (SearchMessage::Unlinked { nodes: [NodeId(2)].into() }, &[5, 1, 2, 0]),
             (
                 SearchMessage::Confirm { index: b"i", id: None },
                 &[&[3][..], &[0; 16], b"\x01i"].concat(),

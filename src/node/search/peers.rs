@@ -103,7 +103,12 @@ impl SearchService {
 
     /// Waits until the linked nodes have the definition `id` for `index`. Returns whether all have.
     pub(super) async fn confirm(&self, index: &[u8], id: Option<DefinitionId>) -> bool {
-        let (peers, request) = (self.linked_peers(), SearchMessage::Confirm { index, id }.encode());
+        self.is_agreed(&SearchMessage::Confirm { index, id }).await
+    }
+
+    /// Whether all linked nodes answer `question` without an error.
+    pub(super) async fn is_agreed(&self, question: &SearchMessage<'_>) -> bool {
+        let (peers, request) = (self.linked_peers(), question.encode());
         let count = peers.len();
         let replies =
             self.executor.query_peers(peers, REPORT_KIND, &request, ANNOUNCE_TIMEOUT).await;
@@ -168,6 +173,15 @@ impl SearchService {
             }
             SearchMessage::Confirm { index, id } => {
                 self.await_definition(index, id).await.map(|()| Vec::new())
+            }
+            SearchMessage::Unlinked { nodes } => {
+                let (routes, replication) =
+                    (&self.executor.cluster.routes, &self.executor.replication);
+                let mut peers = nodes.into_iter().filter_map(|node| routes.index(node));
+                match peers.any(|peer| peer == routes.me() || replication.is_linked(peer)) {
+                    true => Err("TRYAGAIN it reaches another replica".into()),
+                    false => Ok(Vec::new()),
+                }
             }
             SearchMessage::Refresh => self.refresh().await.map(|()| Vec::new()),
             SearchMessage::Cursor { index, id, action, protocol } => {

@@ -3,6 +3,7 @@
 //! A coordinator's vnodes must be settled before and after. A leader confirms afterwards, in the
 //! term in which it began, that it still leads and that all it has seen is committed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use kvorum_search::scope::{HashFields, QueryScope};
 use kvorum_storage::store::Store;
 
 use super::SearchService;
-use super::message::{Answers, Delay};
+use super::message::{Answers, Delay, SearchMessage};
 use super::query::{Query, QuerySource, TIMED_OUT};
 use super::store_index::{IndexState, StoreIndex};
 use crate::request::group::LinearGroup;
@@ -93,6 +94,18 @@ impl SearchService {
             })
     }
 
+    /// Whether no other replica can gather a write quorum for those of `vnodes` at level `quorum`.
+    /// One that this node does not reach could, unless its peers do not reach it either.
+    async fn is_only_coordinator(&self, vnodes: &[VnodeId]) -> bool {
+        let (cluster, routes) = (&self.executor.cluster, &self.executor.cluster.routes);
+        let strict = vnodes.iter().filter(|&&vnode| cluster.strictest_at(vnode).is_strict());
+        let unlinked = strict
+            .flat_map(|&vnode| routes.replicas(vnode).iter().copied())
+            .filter(|&replica| replica != routes.me() && !routes.reachability(replica).is_linked());
+        let nodes = BTreeSet::from_iter(unlinked.map(|replica| routes.node(replica)));
+        nodes.is_empty() || self.is_agreed(&SearchMessage::Unlinked { nodes }).await
+    }
+
     /// Runs `query` on such vnodes. Errors are reply lines.
     pub(super) async fn run_as_coordinator(
         &self,
@@ -111,7 +124,9 @@ impl SearchService {
         }
         if self.is_whole(&vnodes) {
             let answers = self.run_on_store(query, &executor.engine.store, &vnodes).await?;
-            if self.is_whole(&vnodes) {
+            let is_only_writer =
+                query.source == QuerySource::OwnReplicas || self.is_only_coordinator(&vnodes).await;
+            if is_only_writer && self.is_whole(&vnodes) {
                 // Like any read, it shows no write that a crash could undo.
                 let mut batch = executor.batch();
                 executor.begin(&mut batch);
