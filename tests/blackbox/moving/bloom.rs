@@ -89,15 +89,12 @@ fn filter_beyond_a_quarter_of_maxmemory_is_refused_and_a_cold_one_is_loaded() {
 
 #[test]
 fn pipeline_of_reserves_keeps_near_maxmemory() {
-    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 32mb"));
+    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 32mb"));
     let client = &mut cluster.client(1);
     let reserve =
         |nth| ["BF.RESERVE", &format!("f{nth}"), "0.01", "5000000"].map(String::from).to_vec();
     let replies = client.pipeline(Vec::from_iter((0..40).map(reserve))).unwrap();
     assert_eq!(replies, vec![Value::ok(); 40]);
-    let status = format!("/proc/{}/status", client.info("server", "process_id").unwrap());
-    let status = fs::read_to_string(status).unwrap();
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    let peak_mb = peak.unwrap().trim().parse::<u64>().unwrap() >> 10;
+    let peak_mb = cluster.peak_rss_bytes(1) >> 20;
     assert!(peak_mb < 200, "{peak_mb} MB");
 }
