@@ -563,7 +563,7 @@ impl TopologyService {
     }
 
     /// Whether this node has hints or replicated writes that a peer has not acknowledged.
-    fn has_unacknowledged_data(&self) -> bool {
+    pub(super) fn has_unacknowledged_data(&self) -> bool {
         self.cluster.peers().any(|peer| {
             let node = self.cluster.routes.node(peer);
             self.repair.hints.hints_for(node).0 > 0 || self.replication.lag_of(node).changes > 0

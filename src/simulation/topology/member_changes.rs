@@ -1,6 +1,8 @@
 //! Membership changes through `KV.CLUSTER`. Clients are unaffected, whichever node dies during a
 //! change.
 
+use std::time::Duration;
+
 use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::admin::{
@@ -349,5 +351,29 @@ fn leaving_node_leaves_no_write_uncertain() {
                 .then_some(())
                 .ok_or(lines.join(", "))
         });
+    });
+}
+
+#[test]
+fn node_that_rejoins_keeps_the_hints_that_it_has_not_handed_over() {
+    simulate(|| {
+        let args = "--vnodes 16 --layout together --rejoin yes";
+        let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).together().joiners(1).args(args));
+        let joiner = launch_joiner(cluster, 1);
+        await_status(cluster, joiner, |line| line == "change none");
+        cluster.partition(&[joiner], &[1, 2, 3]);
+        until("the node takes a hint", WITHIN, || {
+            let reply = cluster.client(joiner).run("KV.QUORUM W 1 SET key only-copy").unwrap();
+            if reply == Value::ok() { Ok(()) } else { Err(format!("{reply:?}")) }
+        });
+        thread::sleep(Duration::from_secs(30));
+        commit(cluster, 1, "REMOVE n4");
+        await_change(cluster, 1, &mut 0);
+        cluster.heal();
+        await_status(cluster, joiner, |line| line == "n4 is no member any more");
+        assert!(cluster.terminate(joiner).success());
+        cluster.restart(joiner);
+        assert!(cluster.log_text(joiner).contains("setting that aside"));
+        assert!(cluster.has_stored(joiner, b"only-copy"));
     });
 }

@@ -30,22 +30,31 @@ pub fn read_raft_state(dir: &Path) -> io::Result<Option<Vec<u8>>> {
 /// The file with the epoch of the topology in which this node is no longer a member.
 pub(super) const LEFT: &str = "left";
 
+/// Follows that epoch if the node then had no hint or write left to send.
+pub(super) const DRAINED: &str = " drained";
+
+/// The epoch in the file [`LEFT`], and whether the node was drained.
+fn read_removal(dir: &Path) -> io::Result<Option<(u64, bool)>> {
+    let path = dir.join(LEFT);
+    let Some(text) = read_text(&path)? else { return Ok(None) };
+    let drained = text.trim().strip_suffix(DRAINED);
+    let damaged = |_| io::Error::other(format!("{}: damaged", path.display()));
+    Ok(Some((drained.unwrap_or(text.trim()).parse().map_err(damaged)?, drained.is_some())))
+}
+
 /// Whether peers have reported this node as removed, and it has not applied that topology or a
 /// later one.
 ///
 /// # Errors
 /// The directory cannot be read, or a file is corrupt.
 pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
-    let path = dir.join(LEFT);
-    let Some(text) = read_text(&path)? else { return Ok(false) };
-    let damaged = || io::Error::other(format!("{}: damaged", path.display()));
-    let epoch: u64 = text.trim().parse().map_err(|_| damaged())?;
+    let Some((epoch, _)) = read_removal(dir)? else { return Ok(false) };
     // The node may have rejoined.
     Ok(topology_file::read(dir)?.is_none_or(|last| last.epoch().0 < epoch))
 }
 
-/// Where the data of the removed `node` must be kept; `None` if it has handed that over. A node that
-/// was removed in its absence may have the only copy of some writes.
+/// Where the data of the removed `node` must be kept; `None` if it has recorded that it has
+/// handed that over. A node that was removed in its absence may have the only copy of some writes.
 ///
 /// # Errors
 /// The directory cannot be read, or a file is corrupt.
@@ -58,7 +67,11 @@ pub fn path_aside(dir: &Path, node: NodeId) -> io::Result<Option<PathBuf>> {
                 || it.replicas.contains(&node) && it.stage != MigrationStage::BothReadNew
         })
     };
-    let has_data = topology.as_ref().map_or(local_disk().exists(&dir.join(FILE))?, is_replica);
+    let drained_at = read_removal(dir)?.filter(|(_, is_drained)| *is_drained).map(|it| it.0);
+    let has_data = match &topology {
+        Some(last) => is_replica(last) || drained_at.is_none_or(|epoch| epoch <= last.epoch().0),
+        None => local_disk().exists(&dir.join(FILE))?,
+    };
     let epoch = topology.map_or(0, |last| last.epoch().0);
     Ok(has_data.then(|| dir.join(format!("removed-{epoch}"))))
 }
@@ -145,7 +158,10 @@ mod tests {
         topology_file::write(dir.path(), &last).unwrap();
         fs::create_dir(dir.path().join("log")).unwrap();
         fs::write(dir.path().join("log/segment"), "data").unwrap();
-        assert_eq!(path_aside(dir.path(), NodeId(2)).unwrap(), None);
+        for (removal, is_kept) in [("2\n", true), ("1 drained\n", true), ("2 drained\n", false)] {
+            fs::write(dir.path().join("left"), removal).unwrap();
+            assert_eq!(path_aside(dir.path(), NodeId(2)).unwrap().is_some(), is_kept, "{removal}");
+        }
         let aside = path_aside(dir.path(), NodeId(1)).unwrap().unwrap();
         wipe(dir.path(), Some(&aside)).unwrap();
         assert_eq!(fs::read(aside.join("log/segment")).unwrap(), b"data");

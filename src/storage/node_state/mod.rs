@@ -518,14 +518,15 @@ impl NodeState {
     }
 
     /// Records that this node is not a member in the topology of `epoch`, which other nodes have
-    /// applied.
+    /// applied, and whether it has sent them all hints and writes.
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
+    pub fn record_decommission(&self, epoch: Epoch, is_drained: bool) -> io::Result<()> {
         // The metadata group and the topology may report it at once, and share a temporary file.
         let _writes = self.raft_writes.lock();
-        replace(&self.dir, decommission::LEFT, format!("{}\n", epoch.0))
+        let drained = if is_drained { decommission::DRAINED } else { "" };
+        replace(&self.dir, decommission::LEFT, format!("{}{drained}\n", epoch.0))
     }
 
     /// Whether [`require_together`] was ever called on this directory, or the disk cannot tell.
