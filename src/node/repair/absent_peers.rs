@@ -235,6 +235,14 @@ impl RepairService {
 
     /// Stops waiting for `gone` on this node. Replies with the number of vnodes that were waiting.
     fn give_up_locally(&self, gone: NodeId, out: &mut Reply) -> RequestOutcome {
+        if self.is_needed_for_damage(gone) {
+            let me = self.cluster.id();
+            let why = format!(
+                "ERR the log of {me} has lost records that only {gone} has, so {me} keeps waiting; \
+                 to serve outdated values, start {me} with --accept-damage yes, and repeat this"
+            );
+            return reply_error(out, why);
+        }
         // Keep it from connecting while it is being given up.
         let links = self.replication.link_up_lock.lock();
         let is_recovery_waiting = self

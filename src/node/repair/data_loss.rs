@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use crate::engine::Engine;
 use crate::engine::data_loss::DataLoss;
-use kvorum_base::id::VnodeId;
+use kvorum_base::id::{NodeId, VnodeId};
 use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::{debug, error, info, warn};
 
@@ -35,12 +35,27 @@ impl RepairService {
         self.record_damage(&damaged);
     }
 
+    /// The other replicas of `vnode`, except those that an operator has given up.
+    fn sources_of(&self, vnode: VnodeId, given_up: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let routes = &self.cluster.routes;
+        let others = routes.all_replicas(vnode).iter().filter(|&&peer| peer != routes.me());
+        others.map(|&peer| routes.node(peer)).filter(|node| !given_up.contains(node)).collect()
+    }
+
+    /// Whether this node would serve damaged vnodes without `peer`, and may not.
+    pub(super) fn is_needed_for_damage(&self, peer: NodeId) -> bool {
+        let (given_up, damaged) = (self.given_up(), self.engine.node_state.damaged());
+        let is_waiting =
+            |vnode| self.cluster.unsettled.read(|it| it.recovery().is_recovering(vnode));
+        let depends = |vnode| is_waiting(vnode) && self.sources_of(vnode, &given_up) == [peer];
+        !self.accept_damage && damaged.into_iter().any(depends)
+    }
+
     /// Logs damaged vnodes, and stops serving those that no other replica can restore.
     pub(crate) fn record_damage(&self, damaged: &BTreeSet<VnodeId>) {
-        let mut has_accepted_loss = false;
+        let (given_up, mut has_accepted_loss) = (self.given_up(), false);
         for &vnode in damaged.range(..VnodeId(self.cluster.routes.vnodes())) {
-            let is_only_replica = self.cluster.routes.all_replicas(vnode).len() == 1;
-            if !is_only_replica {
+            if !self.sources_of(vnode, &given_up).is_empty() {
                 warn!(vnode = vnode.0, "records are lost: restoring the vnode from its replicas");
             } else if self.accept_damage {
                 has_accepted_loss = true;

@@ -11,8 +11,8 @@ use crate::support::poll::until;
 use kvorum_storage::log::disk::local_disk;
 
 use super::{
-    EVENTUAL, FILLERS, QUORUM, WITHIN, await_equal, common_args, replica_size, run, run_each,
-    settle, start, start_with_joiner, try_run,
+    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, common_args, replica_size,
+    run, run_each, settle, start, start_with_joiner, try_run,
 };
 
 /// What happens to a file.
@@ -205,19 +205,45 @@ fn log_that_cannot_be_looked_up_is_not_taken_for_missing() {
     });
 }
 
+/// Overwrites `key`, stops `nodes`, and starts n1 without the segment that has the new value.
+fn lose_overwrite(cluster: &mut Cluster, nodes: &[usize]) {
+    for value in ["old", "new"] {
+        run(cluster, 1, &format!("SET key {value}"));
+        stop(cluster, 1, true);
+        cluster.restart(1);
+    }
+    nodes.iter().for_each(|&node| stop(cluster, node, true));
+    FileFault::Removed.apply(cluster, 1, &cluster.segments(1, "log")[1]);
+    cluster.launch(1);
+    settle();
+}
+
+#[test]
+fn damaged_node_gives_up_its_only_source_only_if_it_accepts_damage() {
+    simulate(|| {
+        let cluster = &mut Cluster::with(Options::new(2, 3, 1, 2).args(&common_args()));
+        lose_overwrite(cluster, &[2, 1]);
+        let (status, said) = cluster.tool(1, &["give-up", "n2"]);
+        assert!(!status.success() && said.contains("--accept-damage"), "{said}");
+        assert_never_wrong(cluster, 1, "GET key", &Value::bulk("new"));
+        stop(cluster, 1, true);
+        cluster.add_args(&["--accept-damage", "yes"]);
+        cluster.launch(1);
+        run(cluster, 1, "KV.GIVEUP n2");
+        assert_eq!(run(cluster, 1, "GET key"), Value::bulk("old"));
+        stop(cluster, 1, true);
+        cluster.set_args(&common_args());
+        cluster.launch(1);
+        await_report(cluster, "lost records that no replica has");
+        assert_eq!(try_run(cluster, 1, "GET key").error_code(), Some("CLUSTERDOWN"));
+    });
+}
+
 #[test]
 fn damaged_survivor_of_an_abandon_serves_no_outdated_value() {
     simulate(|| {
         let cluster = &mut start(2, EVENTUAL, "");
-        for value in ["old", "new"] {
-            run(cluster, 1, &format!("SET key {value}"));
-            stop(cluster, 1, true);
-            cluster.restart(1);
-        }
-        [2, 1].into_iter().for_each(|node| stop(cluster, node, true));
-        FileFault::Removed.apply(cluster, 1, &cluster.segments(1, "log")[1]);
-        cluster.launch(1);
-        settle();
+        lose_overwrite(cluster, &[2, 1]);
         until("n2 is abandoned", WITHIN, || {
             let (status, said) = cluster.tool(1, &["cluster", "abandon", "n2", "--forever"]);
             if status.success() { Ok(()) } else { Err(said) }
@@ -231,15 +257,7 @@ fn damaged_survivor_of_an_abandon_serves_no_outdated_value() {
 fn new_member_does_not_make_a_damaged_single_node_pass_for_intact() {
     simulate(|| {
         let cluster = &mut Cluster::with(Options::new(1, 3, 1, 2).joiners(1).args(&common_args()));
-        for value in ["old", "new"] {
-            run(cluster, 1, &format!("SET key {value}"));
-            stop(cluster, 1, true);
-            cluster.restart(1);
-        }
-        stop(cluster, 1, true);
-        FileFault::Removed.apply(cluster, 1, &cluster.segments(1, "log")[1]);
-        cluster.launch(1);
-        settle();
+        lose_overwrite(cluster, &[1]);
         cluster.set_args(&format!("{} --join {}", common_args(), cluster.address(1)));
         let joiner = cluster.join();
         cluster.launch(joiner);
