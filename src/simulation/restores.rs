@@ -463,6 +463,39 @@ fn key_that_clients_change_between_its_parts_stays_marked_until_an_import_writes
     });
 }
 
+fn restore_missing(target: &TargetCluster, backup: &[u8], prefix: &str) -> io::Result<()> {
+    let prefixes = vec![prefix.into()];
+    let scope = &RestoreScope { prefixes, overwrites: false, keeps_layout: true };
+    Restore { target, scope, moment: None, command: "again", has_written: false }
+        .run((backup, None), &mut new_report())
+}
+
+#[test]
+fn restore_of_missing_keys_undoes_no_write_after_a_failover() {
+    const KEY: &str = "k:hash:long";
+    simulate(|| {
+        let mut bench = RestoreBench::new(Options::new(3, 3, 1, 2));
+        bench.flush();
+        let (cluster, backup) = (&mut bench.cluster, &bench.backup[..]);
+        let victim = coordinator(&mut cluster.client(1), KEY);
+        let survivor = victim % 3 + 1;
+        set_client_round_trip(ROUND_TRIP);
+        let (target, mut client) = (discover(cluster, victim), cluster.client(survivor));
+        let outcome = thread::scope(|scope| {
+            let tool = scope.spawn(move || restore_missing(&target, backup, KEY));
+            while client.call(&["EXISTS", KEY]).unwrap() == Value::Integer(0) {}
+            assert_eq!(client.call(&["HSET", KEY, "client", "1"]).unwrap(), Value::Integer(1));
+            cluster.kill(victim);
+            tool.join().unwrap()
+        });
+        assert_eq!(run(cluster, survivor, &format!("HGET {KEY} client")), Value::bulk("1"));
+        let why = outcome.expect_err("a part was uncertain").to_string();
+        assert!(why.contains("may be incomplete"), "{why}");
+        restore_missing(&discover(cluster, survivor), backup, KEY).unwrap();
+        assert_eq!(run(cluster, survivor, &format!("HLEN {KEY}")), Value::Integer(200));
+    });
+}
+
 #[test]
 fn restore_of_missing_keys_undoes_no_write_between_their_parts() {
     simulate(|| {
@@ -477,13 +510,7 @@ fn restore_of_missing_keys_undoes_no_write_between_their_parts() {
             set_client_round_trip(ROUND_TRIP);
             let (target, mut client) = (discover(cluster, 1), cluster.client(1));
             let outcome = thread::scope(|scope| {
-                let tool = scope.spawn(move || {
-                    let prefixes = vec![key.into()];
-                    let scope = &RestoreScope { prefixes, overwrites: false, keeps_layout: true };
-                    let target = &target;
-                    Restore { target, scope, moment: None, command: "again", has_written: false }
-                        .run((backup, None), &mut new_report())
-                });
+                let tool = scope.spawn(move || restore_missing(&target, backup, key));
                 while client.call(&["EXISTS", key]).unwrap() == Value::Integer(0) {}
                 let words = write.replace("# ", &format!("{key} ")).replace("  ", " ");
                 assert_eq!(client.run(&words).unwrap().error_code(), None);

@@ -28,7 +28,7 @@ use super::key_scan::DumpedKey;
 use super::key_write::{KeyWrite, WriteMode, delete_key};
 use super::report::TransferReport;
 use super::source::SlotRanges;
-use super::split_value::{SplitOutcome, SplitValue};
+use super::split_value::{Spared, SplitOutcome, SplitValue};
 use super::target::{TargetCluster, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
 
@@ -65,6 +65,8 @@ pub(super) struct KeyLoader<'a> {
     pub(super) slots: SlotRanges,
     /// What becomes of existing keys.
     pub(super) mode: WriteMode,
+    /// Whether clients use the cluster meanwhile.
+    pub(super) has_clients: bool,
     /// Where a restore records the key that is being written in parts.
     pub(super) marker: Option<&'a RestoreMarker<'a>>,
     /// Whether requests of an earlier run may still be on their way.
@@ -103,6 +105,7 @@ impl<'a> KeyLoader<'a> {
             held: None,
             slots: SlotRanges::all(),
             mode: WriteMode::Replace,
+            has_clients: false,
             marker: None,
             may_follow_run: true,
             differing: Default::default(),
@@ -445,7 +448,12 @@ impl<'a> KeyLoader<'a> {
         value: &SplitValue,
         type_name: &'static str,
     ) -> io::Result<()> {
-        match value.write(target, key, self.mode != WriteMode::Replace, self.report)? {
+        let spared = match self.mode {
+            WriteMode::Replace => Spared::Nothing,
+            _ if self.has_clients => Spared::ClientWrites,
+            _ => Spared::ExistingKeys,
+        };
+        match value.write(target, key, spared, self.report)? {
             SplitOutcome::Written => self.report.count_key(type_name),
             SplitOutcome::Exists => {
                 self.report.count_key(type_name);

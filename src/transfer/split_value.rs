@@ -2,8 +2,8 @@
 //!
 //! All parts are read before the first is written, so a damaged or truncated source changes nothing.
 //! No part is sent twice. After a doubt the key starts over, and its first part
-//! [removes all earlier ones](kvorum_command::kv::restore). Without a doubt, a writer that spares
-//! existing keys starts only on a missing one, since clients may have written to it.
+//! [removes all earlier ones](kvorum_command::kv::restore). That would also remove what clients have
+//! written between them, so a writer that spares their writes stops instead.
 
 use std::fs::{self, File};
 use std::io;
@@ -51,6 +51,16 @@ pub(super) struct SplitValue {
     elements: u64,
     strings: u64,
     documents: u64,
+}
+
+/// What the writing of a [`SplitValue`] leaves as it is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Spared {
+    Nothing,
+    /// Keys that exist, in a cluster that should have no clients yet.
+    ExistingKeys,
+    /// Those, and what clients write between the parts.
+    ClientWrites,
 }
 
 /// How the writing of a [`SplitValue`] has ended.
@@ -184,17 +194,18 @@ impl SplitValue {
         &self,
         target: &TargetCluster,
         key: &KeyHeader,
-        spares_existing: bool,
+        spared: Spared,
         report: &mut TransferReport,
     ) -> io::Result<SplitOutcome> {
         let (mut writer, mut doubt) = (SerialWriter::new(target), None);
+        let spares_existing = spared != Spared::Nothing;
         let needs_parts = self.parts.iter().skip(1).any(|part| part.type_name != STRING);
         'attempts: for attempt in 0..ATTEMPTS_MAX {
             writer.wait_out();
             if key.expire_at.is_some_and(|at| at <= target.clock.now_ms()) {
                 return Ok(SplitOutcome::Expired);
             }
-            if spares_existing && doubt.is_some() {
+            if spared == Spared::ExistingKeys && doubt.is_some() {
                 report.remark(format!(
                     "warning: {} is begun again after a failure, which undoes any writes to it",
                     describe_key(key.database, &key.name)
@@ -205,8 +216,12 @@ impl SplitValue {
                     return Ok(SplitOutcome::NeedsOneWrite("KV.RESTOREPART cannot be run".into()));
                 }
                 let StoredPart { type_name, mut mode, .. } = *part;
-                if mode == WriteMode::Replace && spares_existing && doubt.is_none() {
-                    mode = WriteMode::IfAbsent;
+                let is_first = mode == WriteMode::Replace;
+                match (spared, &doubt) {
+                    _ if !is_first => {}
+                    (Spared::Nothing, _) | (Spared::ExistingKeys, Some(_)) => {}
+                    (Spared::ClientWrites, Some(_)) => mode = WriteMode::IfAbsentOrEqual,
+                    (_, None) => mode = WriteMode::IfAbsent,
                 }
                 let write =
                     KeyWrite { key: key.clone(), type_name, payload: self.load(part)?, mode };
@@ -219,7 +234,7 @@ impl SplitValue {
                         report.show_progress();
                         continue;
                     }
-                    WriteOutcome::Declined if mode == WriteMode::IfAbsent => {
+                    WriteOutcome::Declined if is_first && mode != WriteMode::Replace => {
                         return Ok(match attempt {
                             0 => SplitOutcome::Exists,
                             _ => SplitOutcome::Unstable,
@@ -242,6 +257,11 @@ impl SplitValue {
                         return Ok(SplitOutcome::NeedsOneWrite(why));
                     }
                     WriteOutcome::Refused(why) => return Err(io::Error::other(why)),
+                    WriteOutcome::Uncertain(why) if spared == Spared::ClientWrites && !is_first => {
+                        return Err(io::Error::other(format!(
+                            "{why}; it is not begun again, which would undo the writes of clients"
+                        )));
+                    }
                     WriteOutcome::Postponed(why) | WriteOutcome::Uncertain(why) => Some(why),
                 };
                 continue 'attempts;

@@ -219,6 +219,7 @@ impl<'a> Restore<'a> {
         }
         let mut loader = KeyLoader::new(self.target, report);
         (loader.marker, loader.may_follow_run) = (Some(&marker), marker.has_earlier_attempt());
+        loader.has_clients = !self.scope.is_whole();
         loader.mode = match self.scope {
             scope if scope.overwrites => WriteMode::Replace,
             scope if scope.is_whole() || marker.has_earlier_attempt() => WriteMode::IfAbsentOrEqual,
