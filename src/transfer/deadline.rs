@@ -69,6 +69,16 @@ fn held_text(time: &[u8], (unit_ms, is_relative): TimeForm, now_ms: u64) -> Opti
     Some(hold(at.max(0) as u64).to_string().into())
 }
 
+/// Redis 8 also takes and replicates `HEXPIRE key time FIELDS 1 field NX`, which Redis 7.4 rejects.
+fn move_condition_forward(args: &mut [Bytes]) {
+    if let [_, _, _, keyword, count, rest @ ..] = args
+        && is_keyword(keyword, "FIELDS")
+        && parse_number(count) == rest.len().checked_sub(1)
+    {
+        args[3..].rotate_right(1);
+    }
+}
+
 impl HeldDeadlines {
     /// Rewrites a command, whose lower-case name is `name`, so that the deadlines it sets are held.
     /// A malformed command is left for the cluster to reject.
@@ -83,9 +93,7 @@ impl HeldDeadlines {
                     args[0] = if is_for_fields { "HPEXPIREAT" } else { "PEXPIREAT" }.into();
                     args[2] = at;
                     // The source has found its condition true, and held deadlines may compare otherwise.
-                    if !is_for_fields {
-                        args.truncate(3);
-                    }
+                    if is_for_fields { move_condition_forward(args) } else { args.truncate(3) }
                 })
             }
             "setex" | "psetex" if args.len() == 4 => {
@@ -206,6 +214,8 @@ mod tests {
             ("msetex 1 PX PX EXAT 4", "msetex 1 PX PX PXAT 4000", false),
             ("restore k 5 junk", "restore k 1005 junk ABSTTL", false),
             ("hexpireat k 9 FIELDS 1 f", "HPEXPIREAT k 9000 FIELDS 1 f", true),
+            ("hpexpireat k 9 FIELDS 1 f NX", "HPEXPIREAT k 9 NX FIELDS 1 f", true),
+            ("hpexpireat k 9 FIELDS 2 f NX", "HPEXPIREAT k 9 FIELDS 2 f NX", true),
             ("hsetex k PXAT 9 FIELDS 1 f v", "hsetex k PXAT 9 FIELDS 1 f v", true),
         ] {
             let (mut args, mut held) = (words(command), HeldDeadlines::default());

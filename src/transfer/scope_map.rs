@@ -20,7 +20,7 @@ use kvorum_resp::value::RespValue;
 use kvorum_ring::slot::slot_of;
 
 use super::connection::{map_field, successful};
-use super::target::{TargetCluster, is_spread};
+use super::target::TargetCluster;
 
 /// The marker of the main ring. In each database, it also names the importer that owns the cluster.
 pub(super) const MAIN_MARKER: &[u8] = FOLLOW_MARKER.as_bytes();
@@ -115,7 +115,7 @@ impl ScopeMap {
         });
         let keyspaces: Vec<(&[u8], bool)> = keyspaces.collect();
         let all: Vec<&[u8]> = keyspaces.iter().map(|(prefix, _)| *prefix).collect();
-        let main = RingPrefix::new(b"", is_spread(&mut target.connect()?)?, &all)?;
+        let main = RingPrefix::new(b"", target.limits_txns_to_slots()?, &all)?;
         let mut map = ScopeMap { rings: vec![main] };
         let vnode_of = |key: &[u8]| {
             let reply = target.call_until_answered(&[b"KV.EXPLAIN", key]);

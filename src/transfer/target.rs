@@ -309,6 +309,15 @@ impl TargetCluster {
         successful(self.ask_until_answered(0, args)?)
     }
 
+    /// Whether a transaction in the main ring must stay within one slot. That is also so on a single
+    /// node with several lanes.
+    pub(super) fn limits_txns_to_slots(&self) -> io::Result<bool> {
+        let connection = &mut self.connect()?;
+        let lanes = connection.info_field("persistence", "log_lanes")?;
+        let has_lanes = lanes.and_then(|it| it.parse().ok()).is_some_and(|count: u32| count > 1);
+        Ok(is_spread(connection)? || has_lanes && self.members.len() <= 1)
+    }
+
     /// Calls `scan` with connections whose SCANs together cover every key once. If they are several,
     /// it fails when slots have moved between them meanwhile.
     pub(super) fn scan<T>(
@@ -448,8 +457,7 @@ impl TargetCluster {
     }
 }
 
-/// Whether a transaction must stay within one slot.
-pub(super) fn is_spread(connection: &mut RespConnection) -> io::Result<bool> {
+fn is_spread(connection: &mut RespConnection) -> io::Result<bool> {
     Ok(connection.info_field("cluster", "cluster_layout")?.as_deref() == Some("spread"))
 }
 

@@ -104,6 +104,16 @@ fn sharded_cluster_resumes_from_the_markers_of_its_slots() {
 }
 
 #[test]
+fn single_node_with_several_lanes_is_followed_slot_by_slot() {
+    let source = Redis::start("hz 500");
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--lanes 2"));
+    let importer = Importer::start(&source, &cluster);
+    under_load(&source, |_| importer.await_applied(&source, &cluster, 1, "step"));
+    importer.cut_over();
+    assert_moved(&source, &cluster);
+}
+
+#[test]
 fn key_outlives_a_deadline_that_was_lifted_while_the_importer_was_down() {
     let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
     let mut importer = Importer::start(&source, &cluster);
