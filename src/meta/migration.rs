@@ -132,12 +132,12 @@ impl MigrationPlanner<'_> {
 
     /// The leaving members that are unreachable, except those that are awaited and needed.
     fn lost(&self, change: &TopologyChange) -> BTreeSet<NodeId> {
-        let leaves = |node| change.to.members.iter().all(|member| member.node != node);
-        let unreachable =
-            self.reports.iter().filter(|(node, report)| report.is_unreachable && leaves(**node));
+        let leaving = self.document.leaving_members();
+        let reports = leaving.filter_map(|node| Some((node, self.reports.get(&node)?)));
+        let unreachable = Vec::from_iter(reports.filter(|(_, report)| report.is_unreachable));
         let mut lost = change.lost.clone();
-        lost.extend(unreachable.clone().filter(|it| !it.1.is_awaited).map(|it| *it.0));
-        for (&node, _) in unreachable {
+        lost.extend(unreachable.iter().filter(|it| !it.1.is_awaited).map(|it| it.0));
+        for (node, _) in unreachable {
             if !lost.contains(&node) && !self.is_needed(node, &lost) {
                 lost.insert(node);
             }
@@ -359,14 +359,11 @@ impl MigrationPlanner<'_> {
     /// Whether the leaving members have handed over all data that others lack. That includes a lost
     /// one that has returned.
     fn can_leave(&self, change: &TopologyChange) -> bool {
-        let stays = |node| change.to.members.iter().any(|member| member.node == node);
         let epoch = self.document.epoch();
-        let members = self.document.topology.members().iter().map(|member| member.node);
         let is_gone = |node: &NodeId| {
             change.lost.contains(node) && self.reports.get(node).is_none_or(|it| it.is_unreachable)
         };
-        let mut leaving = members.filter(|node| !stays(*node) && !is_gone(node));
-        leaving.all(|node| {
+        self.document.leaving_members().filter(|node| !is_gone(node)).all(|node| {
             let report = self.reports.get(&node);
             report.is_some_and(|report| report.epoch >= epoch && !report.has_pending_sync)
         })
