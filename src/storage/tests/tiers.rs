@@ -707,7 +707,9 @@ fn play(steps: &[Step], is_only_replica: bool) {
     check_log(&again, &kept[harness.compacted..]);
     if !is_only_replica {
         // No record has the timestamp that a PERSIST leaves unused.
-        assert!(matches!(harness.model.hlc(VNODE).0.checked_sub(again.hlc(VNODE).0), Some(0 | 1)));
+        let persists = |step: &Step| matches!(step, Step::Write(_, Write::Expire(None)));
+        let unused = u64::from(steps.iter().any(persists));
+        assert!((0..=unused).contains(&(harness.model.hlc(VNODE).0 - again.hlc(VNODE).0)));
     }
     assert_eq!(harness.ours.hlc(VNODE), harness.model.hlc(VNODE));
 }

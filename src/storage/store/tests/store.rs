@@ -271,7 +271,8 @@ fn play(steps: &[Step], is_only_replica: bool) {
     let root = |store: &Store| store.tree(VNODE, MerkleTree::root);
     assert_eq!(root(&replica), root(&store));
     // No record has the timestamp that a PERSIST leaves unused.
-    assert!(matches!(store.hlc(VNODE).0.checked_sub(replica.hlc(VNODE).0), Some(0 | 1)));
+    let unused = u64::from(steps.iter().any(|step| matches!(step, Step::Expire(_, None))));
+    assert!((0..=unused).contains(&(store.hlc(VNODE).0 - replica.hlc(VNODE).0)));
 }
 
 proptest! {
