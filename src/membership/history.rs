@@ -109,6 +109,20 @@ impl History {
         self.stage = HistoryStage::Established;
     }
 
+    /// Whether the directory has run without peers since it was empty, and holds no restored data.
+    /// It may then stand in for the lost disk of a cluster's first node.
+    pub fn has_only_run_alone(&self) -> bool {
+        self.ids.len() == 1
+    }
+
+    /// An operator has filled the directory from a backup or an import. That begins a history, like
+    /// a new timeline in PostgreSQL, so that no earlier cluster takes the directory for a lost disk.
+    pub fn on_restored(&mut self) {
+        if self.has_only_run_alone() {
+            self.ids.extend(self.ids.first().map(|own| own.wrapping_add(1)));
+        }
+    }
+
     /// Makes a foreign history a common one, on an operator's decision.
     pub fn adopt(&mut self, foreign: &History) {
         let own = self.ids.iter().take(IDS_MAX - 1);
@@ -141,7 +155,7 @@ impl HistoryClaim {
         self.history.is_established()
             && !self.awaits(other)
             && self.starts.has_met_receiver()
-            && other.history.ids.len() > 1
+            && !other.history.has_only_run_alone()
     }
 
     /// Whether this claim and `second` to the node `receiver` show that their senders began empty

@@ -231,6 +231,11 @@ impl HistoryCheck {
         !claims.is_foreign(node)
     }
 
+    /// Records that a restore or an import writes to this directory.
+    pub(crate) fn on_restored(&self) {
+        self.claims.lock().history.on_restored();
+    }
+
     /// Forgets the claim of a node whose process is gone.
     pub(crate) fn on_refused(&self, node: NodeId) {
         self.lock().record(node, None);
@@ -238,17 +243,20 @@ impl HistoryCheck {
 
     /// Decides whether to fetch the later topology of a node that is no member here. `peers` are
     /// the other members. If they and this node have all run empty, that node has the older
-    /// history, and is met for the first time. But once they have all met, they may as well be a new
-    /// cluster with the old name, so an operator decides.
+    /// history, and is met for the first time. But once they have all met, or a single node has been
+    /// restored, they may as well be a new cluster with the old name, so an operator decides.
     pub(crate) fn admit_unknown(&self, claim: &HistoryClaim, peers: &[NodeId]) -> bool {
         let mut claims = self.lock();
         claims.record(claim.node, Some(claim));
         if !claims.rejects(claim) {
             return true;
         }
-        let has_company = peers.is_empty() || peers.iter().any(|it| claims.others.contains_key(it));
-        let is_admitted = has_company
-            && (peers.is_empty() || !claims.history.unmet.is_empty())
+        let has_company = peers.iter().any(|it| claims.others.contains_key(it));
+        let may_replace_lost_disk = match peers.is_empty() {
+            true => claims.history.has_only_run_alone(),
+            false => has_company && !claims.history.unmet.is_empty(),
+        };
+        let is_admitted = may_replace_lost_disk
             && !peers.iter().any(|peer| claims.is_foreign(*peer))
             && claim.history.is_older_than(&claims.history);
         if is_admitted {

@@ -181,7 +181,7 @@ impl LocalExecutor {
             batch.records.bytes.reserve(2 * change.size() + EXTRA_RECORDS_SIZE);
             let Some(copied) = snapshot.lay_out(change) else { return OffLockAttempt::Unsupported };
             let vnode = store.vnode_of(key);
-            let dot = store.reserve_dots(vnode, now, self.actor_of(spec), copied.dot_count);
+            let dot = store.reserve_dots(vnode, now, self.begin_writes(spec), copied.dot_count);
             // Under the locks, its TTL is renewed.
             if copied.expire_at.is_some_and(|end| end <= dot.hlc.ms()) {
                 return OffLockAttempt::Unsupported;
@@ -196,7 +196,7 @@ impl LocalExecutor {
             prewritten = store.prewrite(vnode, &batch.records.bytes);
         }
         let mut write = self.write_context(&vnodes, &mut batch.records, &mut batch.events);
-        write.actor = self.actor_of(spec);
+        write.actor = self.begin_writes(spec);
         let before = {
             let _one = self.lock_exclusive_if_multi(&vnodes);
             store.txn_prewritten(&vnodes, now, prewritten, |txn| {

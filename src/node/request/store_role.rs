@@ -104,6 +104,14 @@ impl StoreRole {
         }
     }
 
+    /// Records that a restore or an import writes here. The members of a cluster share a history anyway.
+    #[cold]
+    pub(super) fn on_restored(&self) {
+        if self.cluster.routes.members() == 1 {
+            self.cluster.histories.on_restored();
+        }
+    }
+
     // ---- other replicas ----
 
     /// Whether records are sent to other nodes.

@@ -316,7 +316,7 @@ impl LocalExecutor {
         let _touch = request.touch_guard();
         batch.records.clear();
         let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
-        write.actor = self.actor_of(request.spec);
+        write.actor = self.begin_writes(request.spec);
         self.engine.store.write_unless_busy(vnode, batch.now, locked_out, |keys| {
             self.require_unlocked(|| wanted_slots(request))?;
             let clock = (batch.now, &mut batch.random);
@@ -346,13 +346,17 @@ impl LocalExecutor {
         }
     }
 
-    /// The author of a command's writes. A `linear` group has one author for all.
+    /// Returns the author of a command's writes, and records a restore. A `linear` group has one
+    /// author for all.
     #[inline]
-    pub(super) fn actor_of(&self, spec: &Spec) -> Actor {
-        match unlikely!(spec.flags.has(Flag::Restores)) && self.engine.store.allows_siblings() {
-            true => Actor::RESTORE,
-            false => self.engine.actor(),
+    pub(super) fn begin_writes(&self, spec: &Spec) -> Actor {
+        if unlikely!(spec.flags.has(Flag::Restores)) {
+            self.role.on_restored();
+            if self.engine.store.allows_siblings() {
+                return Actor::RESTORE;
+            }
         }
+        self.engine.actor()
     }
 
     /// Creates the context for write commands on `vnodes`.

@@ -237,14 +237,8 @@ impl TopologyService {
                 );
             }
             [arg, node] if is_keyword(arg, "merge") => {
-                match parse_node_id(node) {
-                    Ok(node) if self.cluster.histories.merge(node) => {
-                        write_lines(&[format!("{node} may link now, and its data is merged")], out);
-                    }
-                    Ok(node) => {
-                        let why = "is not running on a foreign data directory, nothing was done";
-                        return reply_error(out, format!("ERR {node} {why}"));
-                    }
+                match parse_node_id(node).and_then(|node| self.merge_directory(node)) {
+                    Ok(line) => write_lines(&[line], out),
                     Err(why) => return reply_error(out, why),
                 }
                 return DONE;
@@ -274,6 +268,24 @@ impl TopologyService {
         let service = self.clone();
         let committed = async move { service.propose_with_retry(proposal).await };
         self.reply_when_committed(request.protocol, reply_to(), committed)
+    }
+
+    /// Lets the foreign `node` link. Logs of two histories cannot be compared, so a recovery could
+    /// then take some shards from one side and some from the other, and tear their transactions.
+    fn merge_directory(&self, node: NodeId) -> Result<String, String> {
+        if let Some(shard) = self.cluster.topology().groups().iter().find(|it| it.shard.is_some()) {
+            return Err(format!(
+                "ERR keyspace \"{}\" has shards, whose logs cannot be merged, nothing was done. Back \
+                 up one side, give it up, and bring its keys back with kvorum restore --prefix ''",
+                shard.prefix.escape_ascii()
+            ));
+        }
+        match self.cluster.histories.merge(node) {
+            true => Ok(format!("{node} may link now, and its data is merged")),
+            false => Err(format!(
+                "ERR {node} is not running on a foreign data directory, nothing was done"
+            )),
+        }
     }
 
     /// Warns of each new one among `members` that has the address of a running member.

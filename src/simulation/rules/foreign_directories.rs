@@ -324,3 +324,45 @@ fn node_refuses_the_directory_of_another_and_leaves_it_as_it_is() {
         assert_eq!(cluster.read_file(3, "life"), cluster.read_file(2, "life"));
     });
 }
+
+#[test]
+fn single_node_that_was_restored_is_not_taken_over_by_an_old_machine() {
+    simulate(|| {
+        for is_restored in [true, false] {
+            let options = Options::new(1, 3, 1, 2).joiners(1).args(&common_args());
+            let cluster = &mut Cluster::with(options);
+            run(cluster, 1, "SET deleted 1");
+            let old = launch_joiner(cluster, 1);
+            await_status(cluster, old, |line| line == "change none");
+            settle();
+            cluster.kill(old);
+            cluster.kill_and_wipe(1);
+            cluster.set_args(&common_args());
+            cluster.launch(1);
+            run(cluster, 1, if is_restored { "KV.RESTORE key 1 RAW" } else { "SET key 1" });
+            settle();
+            cluster.kill(1);
+            [1, old].into_iter().for_each(|node| cluster.launch(node));
+            (0..3).for_each(|_| settle());
+            // One that has merely lost its disk gets its data back.
+            let expected = if is_restored { 1 } else { 2 };
+            assert_eq!(run(cluster, 1, "EXISTS key deleted"), Value::Integer(expected));
+        }
+    });
+}
+
+#[test]
+fn shards_of_two_histories_are_not_merged() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let create = "KV.KEYSPACE CREATE shards: LEVEL linear LAYOUT spread";
+        run(cluster, 1, create);
+        swap_third_disk(cluster, |other| drop(run(other, 1, create)));
+        cluster.launch(3);
+        await_foreign_third(cluster);
+        let (status, said) = cluster.tool(1, &["cluster", "merge", "n3"]);
+        assert!(!status.success() && said.contains("kvorum restore"), "{said}");
+        settle();
+        assert_unchanged(cluster, 1);
+    });
+}
