@@ -37,9 +37,11 @@ impl Hlc {
     /// Before every write.
     pub const ZERO: Hlc = Hlc(0);
 
-    /// The first timestamp of wall-clock millisecond `ms`.
+    /// The first timestamp of wall-clock millisecond `ms`. A deadline may lie beyond the year 10889,
+    /// where timestamps end, and then counts as that last millisecond.
     pub const fn at(ms: UnixMs) -> Hlc {
-        Hlc(ms.0 << 16)
+        const LAST_MS: u64 = u64::MAX >> 16;
+        Hlc((if ms.0 < LAST_MS { ms.0 } else { LAST_MS }) << 16)
     }
 
     /// The wall-clock part.

@@ -422,3 +422,24 @@ fn keys_and_fields_are_announced_once_and_in_time_without_a_proof() {
         }
     });
 }
+
+#[test]
+fn deadline_beyond_the_last_timestamp_does_not_wrap_around() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        let ttls = ["EX 9007199254740991", "PX 4611686018427387903", "PXAT 281474976710656"];
+        for node in [1, 2] {
+            for (key, ttl) in ttls.iter().enumerate() {
+                run(cluster, node, &format!("SET {key} {node} {ttl}"));
+            }
+            run(cluster, 1, "KV.CLUSTER FAILOVER");
+        }
+        // Deletes make the watermarks rise.
+        for _ in 0..3 {
+            run_each(cluster, 1, 100..164, "SET # 1");
+            run_each(cluster, 1, 100..164, "DEL #");
+            settle();
+        }
+        assert_eq!(run(cluster, 3, "EXISTS 0 1 2"), Value::Integer(3));
+    });
+}
