@@ -420,6 +420,22 @@ impl Gossip {
         }
     }
 
+    /// A member that this node has not missed had declared it dead. Unless a pause explains that,
+    /// the machine may have been suspended together with its monotonic clock, so that its time is
+    /// behind. Returns whether it may have been.
+    pub fn on_unnoticed_absence(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) -> bool {
+        self.detect_pause(now, out);
+        if self.pause.is_none() {
+            self.time.on_suspension(now);
+        }
+        self.pause.is_none()
+    }
+
+    /// Whether the members' clocks have yet to confirm the time after such an absence.
+    pub fn is_time_in_doubt(&mut self, now: MonotonicMs) -> bool {
+        self.time.is_in_doubt(self.members.len(), now)
+    }
+
     /// Announces this node's shutdown to all members.
     pub fn leave(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
         self.version.counter += 1;

@@ -35,6 +35,12 @@ const AGREEMENT_MS: u64 = 500;
 /// a clock that has just been corrected would vote with one that has just gone wrong.
 const RECHECK_AFTER_MS: u64 = 500;
 
+/// With so many peers' clocks, one wrong clock is outvoted.
+pub const DECIDING_PEERS: usize = 2;
+
+/// How long a node waits for those clocks after a suspension.
+const DOUBT_MS_MAX: u64 = 3_000;
+
 /// This node's heartbeats whose echo it can date.
 const SENT_MAX: usize = 64;
 
@@ -88,6 +94,8 @@ pub(crate) struct MajorityTime {
     sent: VecDeque<(HeartbeatVersion, MonotonicMs)>,
     /// Since when a majority has called for a large step.
     disputed_since: Option<MonotonicMs>,
+    /// Until when the node waits for fresh clocks after a suspension.
+    doubted_until: MonotonicMs,
 }
 
 fn offset_of(time: UnixMs, now: MonotonicMs) -> i64 {
@@ -138,6 +146,20 @@ impl MajorityTime {
     /// Stops counting the clock of `peer`, which is silent, was removed or has restarted.
     pub(crate) fn forget(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
+    }
+
+    /// The monotonic clock may have stood still, so what is known of the peers' clocks is void.
+    pub(crate) fn on_suspension(&mut self, now: MonotonicMs) {
+        self.peers.clear();
+        self.doubted_until = MonotonicMs(now.0 + DOUBT_MS_MAX);
+    }
+
+    /// Whether the time has yet to be checked after a suspension, with so many other members.
+    pub(crate) fn is_in_doubt(&mut self, peers: usize, now: MonotonicMs) -> bool {
+        if self.peers.len() >= peers.min(DECIDING_PEERS) && self.disputed_since.is_none() {
+            self.doubted_until = MonotonicMs(0);
+        }
+        now < self.doubted_until
     }
 
     /// How many peers' clocks count.
@@ -377,6 +399,24 @@ mod tests {
     #[test]
     fn node_that_was_suspended_steps_at_once() {
         assert_eq!(Rig::running(2).run(1, HOUR, &[HOUR, HOUR]), Some(HOUR));
+    }
+
+    #[test]
+    fn time_is_in_doubt_after_a_suspension_until_it_has_stepped() {
+        // The wall clock of a paused virtual machine may have stood still too.
+        for (peers, own) in [(2, HOUR), (2, 0), (4, 0)] {
+            let mut rig = Rig::running(peers);
+            let is_in_doubt = |rig: &mut Rig| rig.time.is_in_doubt(peers, MonotonicMs(rig.now));
+            rig.time.on_suspension(MonotonicMs(rig.now));
+            assert_eq!((rig.run(3, own, &[]), is_in_doubt(&mut rig)), (Some(0), true));
+            while rig.run(1, own, &[HOUR, HOUR]) == Some(0) {
+                assert!(is_in_doubt(&mut rig));
+            }
+            assert_eq!((rig.run(0, own, &[]), is_in_doubt(&mut rig)), (Some(HOUR), false));
+            rig.time.on_suspension(MonotonicMs(rig.now));
+            rig.run(15, own, &[]);
+            assert!(!is_in_doubt(&mut rig), "no peer is heard");
+        }
     }
 
     #[test]

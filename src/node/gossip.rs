@@ -61,7 +61,7 @@ impl Node {
             self.poll_return(disk);
         }
         let own = self.own_report();
-        let now = self.cluster.monotonic_now();
+        let (now, mut is_time_in_doubt) = (self.cluster.monotonic_now(), false);
         self.update_gossip(|gossip, out| {
             gossip.set_stepped_down(disk.verdict.must_step_down);
             if is_free_of_faults() {
@@ -73,7 +73,11 @@ impl Node {
                     && !self.replication.supports(peer, Capability::MajorityTime);
                 self.cluster.set_clock_skewed(peer, yields);
             }
+            is_time_in_doubt = gossip.is_time_in_doubt(now);
         });
+        if is_time_in_doubt {
+            self.repair.pending_sync.catch_up_after_absence();
+        }
         for peer in self.cluster.peers() {
             self.repair.update_peer_state(peer, PeerStateMachine::on_tick);
             if self.is_busy_for(peer, &own) {
@@ -82,6 +86,20 @@ impl Node {
             }
         }
         self.repair.waivers.poll();
+    }
+
+    /// Handles a peer that had replaced this node, which has noticed no failure. With a time that is
+    /// behind, it would date TTLs in the past, so it does not coordinate until that is checked.
+    pub(super) fn on_unnoticed_absence(&self) {
+        let (now, mut may_be_behind) = (self.cluster.monotonic_now(), false);
+        self.update_gossip(|gossip, out| may_be_behind = gossip.on_unnoticed_absence(now, out));
+        if may_be_behind {
+            warn!(
+                "the peers took this node for dead; not counting toward quorums until it has \
+                 caught up and checked its time"
+            );
+            self.repair.pending_sync.catch_up_after_absence();
+        }
     }
 
     /// Whether this node is [busy](super::busy_detector).

@@ -175,6 +175,10 @@ impl PeerHandler for NodePeerHandler {
         if node.cluster.set_disowned(index, false) || is_behind {
             node.cluster.update_local_state(&node.engine);
         }
+        let was_linked = node.replication.link_count(index) > 0;
+        if handshake.has_replaced_peer && was_linked && !node.cluster.has_declared_dead(index) {
+            node.on_unnoticed_absence();
+        }
         node.topology.expect_users(peer);
         node.repair.expiry.on_link_up(peer);
         node.replication.record_link_up(index);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use kvorum_base::time::MonotonicMs;
-use kvorum_membership::majority_time::{ROUNDING_MS, TimeSource};
+use kvorum_membership::majority_time::{DECIDING_PEERS, ROUNDING_MS, TimeSource};
 use kvorum_runtime::node_time;
 use kvorum_runtime::time::{Instant, sleep, unix_time};
 use kvorum_runtime::warn;
@@ -15,9 +15,6 @@ use super::Cluster;
 
 /// How long a starting node waits for the clocks of the peers that it has links to.
 const STARTUP_CLOCK_WAIT: Duration = Duration::from_secs(5);
-
-/// With so many peers' clocks, one wrong clock is outvoted.
-const DECIDING_PEERS: usize = 2;
 
 /// Larger steps of the time are logged.
 const LOGGED_STEP_MIN: Duration = Duration::from_millis(500);
