@@ -127,6 +127,9 @@ impl FeedSink for ContinuousBackup<'_> {
         let path = &changes.path;
         if start.time() + CLOCK_STEP_MAX < changes.time {
             return Err(Setback::Break("the cluster's clock has gone back".into()).into());
+        } else if start.time() > changes.time + BASE_AGE_MAX / 2 {
+            // A restore looks for a moment only in the bases of the two days before it.
+            return Err(Setback::Break("the cluster's clock has jumped ahead".into()).into());
         } else if !path.exists() || !path.with_extension(BASE_EXTENSION).exists() {
             return Err(Setback::Break(format!("{} or its base is gone", path.display())).into());
         } else if fs::metadata(path)?.len() != changes.writer.size() {

@@ -197,12 +197,16 @@ pub(crate) fn catalog_of(
 ) -> Option<(Catalog, u64)> {
     let text = |name| map_field(started, name)?.as_bytes().map(Vec::from);
     let keyspaces = map_field(started, "keyspaces")?.as_items()?;
-    // The previous release has none.
+    // The previous release has none, and names no time.
     let indexes = map_field(started, "indexes").and_then(RespValue::as_items).unwrap_or_default();
     let RespValue::Integer(keys) = *map_field(started, "keys")? else { return None };
+    let time_ms = match map_field(started, "time") {
+        Some(&RespValue::Integer(time_ms)) => time_ms as u64,
+        _ => now_ms(),
+    };
     let catalog = Catalog {
         id: fastrand::u64(..),
-        time_ms: now_ms(),
+        time_ms,
         cluster: text("cluster")?,
         release: env!("CARGO_PKG_VERSION").into(),
         layout: text("layout")?,

@@ -142,14 +142,8 @@ impl FeedConnection {
         };
         let libraries = libraries_of(self.ask(&[b"FUNCTION", b"DUMP"])?)?;
         let (asked_at, started) = (Instant::now(), start(self)?);
-        let (mut catalog, keys) = catalog_of(&started, users, libraries).ok_or_else(unexpected)?;
-        let history = map_field(&started, "history").and_then(strings_of);
-        let (Some(&RespValue::Integer(time_ms)), Some(history)) =
-            (map_field(&started, "time"), history)
-        else {
-            return Err(unexpected());
-        };
-        catalog.time_ms = time_ms as u64;
+        let (catalog, keys) = catalog_of(&started, users, libraries).ok_or_else(unexpected)?;
+        let history = map_field(&started, "history").and_then(strings_of).ok_or_else(unexpected)?;
         let losses = map_field(&started, "losses").and_then(strings_of).unwrap_or_default();
         Ok(RoundStart { catalog, keys, history, losses, asked_at })
     }
