@@ -399,6 +399,7 @@ impl Node {
             self.search.poll(is_stats_tick);
             self.limiter.evict_for_full_peers(&mut batch).await;
             if is_stats_tick {
+                self.pubsub.poll_cut_links();
                 self.engine.update_maintenance_metrics();
                 self.engine.measure_usage();
                 self.shrink_idle_logs();

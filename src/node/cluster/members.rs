@@ -38,6 +38,9 @@ use kvorum_runtime::time::{Instant, sleep};
 
 use super::Cluster;
 
+/// A link counts as cut once the others have heard its member for this much longer than this node.
+const CUT_LINK_MS: u64 = 2_000;
+
 /// Interval between load samples.
 const LOAD_EVERY_MS: u64 = 1_000;
 
@@ -501,6 +504,18 @@ impl Cluster {
     /// Milliseconds since other members received a heartbeat from `node` that this node did not.
     pub(crate) fn seen_by_others_ms(&self, node: NodeId) -> Option<u64> {
         self.gossip_view(node, self.monotonic_now())?.indirect_ms
+    }
+
+    /// A member that the others hear, while this node has not for longer than a failover takes.
+    pub(crate) fn member_behind_cut_link(&self) -> Option<NodeId> {
+        let now = self.monotonic_now();
+        let unlinked = self.peers().filter(|&peer| !self.has_link(peer));
+        unlinked.map(|peer| self.routes.node(peer)).find(|&node| {
+            self.gossip_view(node, now).is_some_and(|view| {
+                view.indirect_ms.is_some_and(|heard_ms| heard_ms + CUT_LINK_MS < view.silence_ms)
+                    && view.indirect_ms < Some(CUT_LINK_MS)
+            })
+        })
     }
 
     /// Whether `peer` last reported more memory in use than its limit.

@@ -188,6 +188,15 @@ impl PubSub {
         self.peer_sync(peer).acknowledged.store(0, Ordering::Release);
         self.peer_sync(peer).is_active.store(true, Ordering::Release);
         self.send(peer, &frames);
+        // It has sent no invalidations for the keys that were read without it.
+        self.invalidate_all();
+    }
+
+    /// Invalidates all keys while a member runs whose invalidations cannot arrive.
+    pub(crate) fn poll_cut_links(&self) {
+        if self.tracker_count() > 0 && self.cluster.member_behind_cut_link().is_some() {
+            self.invalidate_all();
+        }
     }
 
     /// Drops the subscribers of `peer`, whose link has closed.

@@ -304,6 +304,14 @@ impl Router {
                 Some(ending) => {
                     reply_unblocked(batch, forward.reply_to, remote.request.protocol, ending)
                 }
+                // No node passes a blocking request on, so it would wait in vain.
+                None if let Some(node) = self.cluster.member_behind_cut_link() => {
+                    let mut out = Reply::new(remote.request.protocol);
+                    out.error(format!(
+                        "TRYAGAIN this node has no link to {node}, nothing was done"
+                    ));
+                    batch.complete(forward.reply_to, FwdStatus::NotRun, out.bytes[..].into());
+                }
                 None => self.execute_again(batch, &remote.request, forward.reply_to),
             }
         }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
@@ -287,5 +288,38 @@ fn queued_invalidation_precedes_later_replies() {
         // The large reply ends a batch, so the push is queued before PING runs.
         let requests = [vec!["SET", "a", "1"], vec!["GET", "large"], vec!["PING"]];
         assert_eq!(tracker.pipeline(requests).expect("answers")[2], invalidation("a"));
+    });
+}
+
+#[test]
+fn cache_does_not_stay_stale_behind_a_cut_link_or_after_a_partition() {
+    simulate(|| {
+        for (reader, cut_from, is_healed) in
+            [(3, &[1][..], false), (3, &[1, 2], true), (1, &[2, 3], true)]
+        {
+            let cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+            let (mut tracker, mut writer) = (cluster.client(reader), cluster.client(2));
+            run(&mut writer, "KV.QUORUM W 3 SET key old");
+            cluster.partition(&[reader], cut_from);
+            thread::sleep(Duration::from_secs(10));
+            run(&mut tracker, "HELLO 3");
+            run(&mut tracker, "CLIENT TRACKING ON");
+            assert_eq!(run(&mut tracker, "GET key"), Value::bulk("old"));
+            assert_eq!(run(&mut writer, "SET key new"), Value::ok());
+            if is_healed {
+                cluster.heal();
+            }
+            // Like a cache, it reads again after each invalidation.
+            loop {
+                assert!(matches!(tracker.receive().expect("a push"), Value::Push(_)));
+                let mut reply = run(&mut tracker, "GET key");
+                while matches!(reply, Value::Push(_)) {
+                    reply = tracker.receive().expect("an answer");
+                }
+                if reply == Value::bulk("new") {
+                    break;
+                }
+            }
+        }
     });
 }

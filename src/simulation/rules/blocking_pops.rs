@@ -104,3 +104,18 @@ fn blocking_pop_whose_reply_is_lost_does_not_answer_that_nothing_was_done() {
         }
     });
 }
+
+#[test]
+fn pop_behind_a_cut_link_to_the_coordinator_does_not_wait_in_vain() {
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let cluster = &start(3, level, "");
+            cluster.partition(&[1], &[3]);
+            settle();
+            run(cluster, 3, "RPUSH queue a");
+            let reply = cluster.client(3).run("BLPOP queue 5").unwrap();
+            assert_eq!(reply.error_code(), Some("TRYAGAIN"), "{reply:?}");
+            assert_eq!(run(cluster, 2, "BLPOP queue 5").last_string(), Some(&b"a"[..]));
+        }
+    });
+}

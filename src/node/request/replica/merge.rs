@@ -10,7 +10,6 @@ use kvorum_base::id::{MemberIndex, VnodeId};
 use kvorum_base::threshold::Threshold;
 use kvorum_base::time::MonotonicMs;
 use kvorum_causality::watermark::Watermark;
-use kvorum_coordinator::replica_set::Coordination;
 use kvorum_peer::state::DownReason;
 use kvorum_ring::database::flush_marker_scope;
 use kvorum_runtime::error;
@@ -406,15 +405,13 @@ impl ReplicaReceiver {
         merged.unwrap_or(MergeOutcome::Cold)
     }
 
-    /// Invalidates keys that another region has written and this node serves. The writer's own
-    /// invalidation may have come first, so that a client has cached the old value again.
+    /// Invalidates keys that another coordinator has written and this node serves. The writer's own
+    /// invalidation may have been lost or have come first, so that a client has the old value.
     #[cold]
     fn invalidate_again(&self, batch: &mut Batch, records: &[IncomingRecord<'_>]) {
         let routes = &self.cluster.routes;
         for &IncomingRecord { vnode, key, .. } in records {
-            if routes.coordination(vnode) == Coordination::Everywhere
-                && routes.route(vnode).coordinator == Some(routes.me())
-            {
+            if routes.route(vnode).coordinator == Some(routes.me()) {
                 batch.events.on_merged(key);
             }
         }
