@@ -183,13 +183,13 @@ pub(crate) fn hvals(call: &mut CommandContext<'_, '_>) {
 fn push_increment(
     call: &mut CommandContext<'_, '_>,
     old: Option<&Element<'_>>,
-    (amount, sum): (Amount, &[u8]),
+    (amount, sum): (Option<Amount>, &[u8]),
     events: KeyEvents,
 ) {
     let (name, expire_at) = (call.args[2].into(), old.and_then(|old| old.expire_at));
-    let edit = match call.views.is_single_node() {
-        true => Edit::Set { name, value: sum.to_vec().into(), expire_at },
-        false => Edit::Add { name, amount },
+    let edit = match amount.filter(|_| !call.views.is_single_node()) {
+        None => Edit::Set { name, value: sum.to_vec().into(), expire_at },
+        Some(amount) => Edit::Add { name, amount },
     };
     call.mutations.push((call.args[1], Mutation::edit_one(ValueKind::Hash, edit), events));
 }
@@ -209,7 +209,7 @@ pub(crate) fn hincrby(call: &mut CommandContext<'_, '_>) {
         };
         let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
         let mut digits = itoa::Buffer::new();
-        let increment = (Amount::Int(by.into()), digits.format(sum).as_bytes());
+        let increment = (Some(Amount::Int(by.into())), digits.format(sum).as_bytes());
         push_increment(call, old.as_ref(), increment, HINCRBY);
         call.reply.integer(sum);
         Ok(())

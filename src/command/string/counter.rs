@@ -8,7 +8,7 @@ use crate::spec::error::{CommandError, reply_or_error};
 use crate::spec::event::{KeyEvent, KeyEvents};
 use crate::spec::parse::parse_i64;
 use kvorum_base::events::EventClass;
-use kvorum_value::mutation::{Amount, Mutation};
+use kvorum_value::mutation::{Amount, Expire, Mutation};
 use kvorum_value::number::{add_amounts, format_amount, is_finite, parse_float};
 
 const INCRBY: KeyEvents = &[KeyEvent::new(EventClass::String, "incrby")];
@@ -54,17 +54,30 @@ pub(crate) fn decrby(call: &mut CommandContext<'_, '_>) {
 ///
 /// The recorded increment is the difference between the printed sum and the old value. Later reads
 /// therefore return what was replied, and a chain of increments gives the same digits as Redis.
+///
+/// A counter's precision is relative to the value that was set, and not to the present one. So a
+/// sum that falls to a lower [magnitude](magnitude_of) has no increment, and must be set.
 pub(crate) fn float_increment<'a>(
     number: Amount,
     requested: Amount,
-) -> Result<(Amount, Vec<u8>), CommandError<'a>> {
+) -> Result<(Option<Amount>, Vec<u8>), CommandError<'a>> {
     let sum = add_amounts(number, requested);
     if !is_finite(sum) {
         return Err(CommandError::NotFinite);
     }
     let text = format_amount(sum);
     let amount = add_amounts(parse_amount(&text)?, negated(number));
-    Ok((amount, text))
+    Ok(((magnitude_of(sum) >= magnitude_of(number)).then_some(amount), text))
+}
+
+/// 0 below 2^53, and one more for each factor of 2^40, which two doubles have to spare.
+fn magnitude_of(amount: Amount) -> u64 {
+    let number = match amount {
+        Amount::Int(number) => number as f64,
+        Amount::Float(hi, _) => hi,
+    };
+    let exponent = (number.abs().to_bits() >> 52).saturating_sub(1_023);
+    exponent.saturating_sub(52).div_ceil(40)
 }
 
 const fn negated(amount: Amount) -> Amount {
@@ -84,7 +97,8 @@ pub(crate) fn incrbyfloat(call: &mut CommandContext<'_, '_>) {
         };
         let (amount, text) = float_increment(number, parse_amount(call.args[2])?)?;
         call.reply.bulk(&text);
-        call.mutations.push((key, Mutation::Increment(amount), INCRBYFLOAT));
+        let set = || Mutation::Put { value: text.into(), expire: Expire::Keep };
+        call.mutations.push((key, amount.map_or_else(set, Mutation::Increment), INCRBYFLOAT));
         Ok(())
     });
 }
