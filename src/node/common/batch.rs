@@ -216,7 +216,7 @@ impl OutgoingFrames {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.frames.is_empty() && self.closed.is_empty()
+        self.frames.is_empty() && self.closed.is_empty() && self.waits.is_empty()
     }
 }
 

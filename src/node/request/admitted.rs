@@ -34,6 +34,8 @@ pub(super) struct AdmittedRequest<'r> {
     pub(super) fallbacks: &'r [Fallback],
     /// The quorum operation that counts its acknowledgements, if not the batch.
     pub(super) operation: Option<SlabKey>,
+    /// Whether the caller repeats it in a quorum round if it changes nothing.
+    pub(super) is_prechecked: bool,
 }
 
 /// What the caller has found out about a request, and need not be looked up again.
@@ -60,7 +62,7 @@ impl<'r> AdmittedRequest<'r> {
     /// A request that needs neither fallback replicas nor a quorum round.
     #[inline]
     pub(super) fn new(task: VnodeRequest<'r, 'r>, form: RequestForm<'r>, w: (u8, u8)) -> Self {
-        AdmittedRequest { task, form, w, fallbacks: &[], operation: None }
+        AdmittedRequest { task, form, w, fallbacks: &[], operation: None, is_prechecked: false }
     }
 
     /// Runs it, writes its reply and replicates its records. `Err` lists the cold keys that it
@@ -74,7 +76,7 @@ impl<'r> AdmittedRequest<'r> {
         batch: &mut Batch,
         out: &mut Reply,
     ) -> Result<Confirmation<'c>, ColdKeys> {
-        let AdmittedRequest { task, form, w: (w, _), fallbacks, operation } = self;
+        let AdmittedRequest { task, form, w: (w, _), fallbacks, operation, .. } = self;
         let VnodeRequest { request, vnode } = task;
         local.fetch_keys(batch, task)?;
         #[cfg(feature = "simulation")]
@@ -110,11 +112,34 @@ impl<'r> AdmittedRequest<'r> {
                 return Ok(Confirmation::Acks(eligible, replicas));
             }
             coordinator.replicate(batch, vnode, &[], None, 1);
+        } else if request.writes() && w > 1 && self.may_repeat_write(coordinator, batch, out, mark)
+        {
+            let waiter = AckWaiter::BatchWrite(batch.pending_writes.len());
+            let (eligible, replicas) = coordinator.replicate(batch, vnode, &[], Some(waiter), w);
+            return Ok(Confirmation::Acks(eligible, replicas));
         }
         Ok(match batch.holding.is_some() || !batch.txn_messages.is_empty() {
             true => Confirmation::Commit,
             false => Confirmation::Nothing,
         })
+    }
+
+    /// Whether a write that has changed nothing may repeat one that W nodes do not have yet, as a
+    /// client does after a timeout. Its reply, from `mark` on, would acknowledge that one too.
+    #[inline(never)] // Keeps its hot caller short.
+    fn may_repeat_write(
+        &self,
+        coordinator: &QuorumCoordinator,
+        batch: &Batch,
+        out: &Reply,
+        mark: usize,
+    ) -> bool {
+        self.operation.is_none()
+            && !self.is_prechecked
+            && self.fallbacks.is_empty()
+            && out.bytes.get(mark) != Some(&b'-')
+            && !is_blocking(self.task.request)
+            && !coordinator.has_confirmed_all(batch, self.task.vnode, self.w.0)
     }
 
     /// The same for a request whose reply waits by itself, and not with those of a run.

@@ -438,8 +438,18 @@ impl<'r> RunRequest<'r> {
             return self.run_on_keys(scheduler, batch, (w, quorum), keys, out);
         }
         let task = VnodeRequest { request: self.request, vnode: keys[0].vnode };
-        let admitted = AdmittedRequest::new(task, RequestForm::Command, w);
+        let admitted = self.admit(task, RequestForm::Command, w);
         admitted.run(&scheduler.local, &scheduler.coordinator, batch, out).ok()
+    }
+
+    #[inline(always)]
+    fn admit<'a>(
+        &self,
+        task: VnodeRequest<'a, 'a>,
+        form: RequestForm<'a>,
+        w: (u8, u8),
+    ) -> AdmittedRequest<'a> {
+        AdmittedRequest { is_prechecked: self.is_prechecked, ..AdmittedRequest::new(task, form, w) }
     }
 
     /// Runs a transaction, or a command that may have several keys, block or be slow.
@@ -459,9 +469,7 @@ impl<'r> RunRequest<'r> {
         }
         let task = VnodeRequest { request: self.request, vnode: keys[0].vnode };
         let run = |form: RequestForm<'_>, batch: &mut Batch, out: &mut Reply| {
-            AdmittedRequest::new(task, form, w)
-                .run(&scheduler.local, &scheduler.coordinator, batch, out)
-                .ok()
+            self.admit(task, form, w).run(&scheduler.local, &scheduler.coordinator, batch, out).ok()
         };
         if matches!(self.request.spec.run, ExecKind::PerKey { .. }) {
             return run(RequestForm::MultiKey(keys), batch, out);

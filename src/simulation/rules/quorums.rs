@@ -265,3 +265,45 @@ fn replica_that_is_far_behind_counts_when_another_fails() {
         }
     });
 }
+
+#[test]
+fn repeated_write_that_changes_nothing_waits_for_its_first_attempt() {
+    simulate(|| {
+        let writes =
+            ["SREM set a", "DEL key", "PERSIST ttl", "EVAL redis.call('del',KEYS[1]) 1 key"];
+        for (words, node) in writes.into_iter().flat_map(|it| [(it, 1), (it, 2)]) {
+            let cluster = &start(3, EVENTUAL, "--request-timeout-ms 200");
+            for words in ["SADD set a b", "SET key 1", "SET ttl 1 EX 1000"] {
+                run(cluster, 1, words);
+            }
+            settle();
+            cluster.stall(&[1], &[2, 3]);
+            assert_eq!(try_run(cluster, 1, words).error_code(), Some("UNCERTAIN"));
+            assert_eq!(try_run(cluster, node, words).error_code(), Some("UNCERTAIN"), "{words}");
+            cluster.heal();
+            run(cluster, node, words);
+            // With nothing outstanding, it needs no other node.
+            settle();
+            cluster.stall(&[1], &[2, 3]);
+            assert_eq!(try_run(cluster, 1, words).error_code(), None, "{words}");
+        }
+    });
+}
+
+#[test]
+fn counter_that_was_huge_takes_small_increments() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "");
+        for (set, add, get) in [
+            ("SET key", "INCRBYFLOAT key", "GET key"),
+            ("HSET hash field", "HINCRBYFLOAT hash field", "HGET hash field"),
+        ] {
+            for huge in ["1e17", "1e25", "1e30", "3.4e38", "1e300"] {
+                run(cluster, 1, &format!("{set} {huge}"));
+                assert_eq!(run(cluster, 1, &format!("{add} -{huge}")), Value::bulk("0"));
+                run(cluster, 1, &format!("{add} 0.1"));
+                assert_eq!(run(cluster, 2, get), Value::bulk("0.1"), "{set} {huge}");
+            }
+        }
+    });
+}

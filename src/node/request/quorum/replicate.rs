@@ -89,6 +89,26 @@ impl QuorumCoordinator {
         self.await_acks(batch, sent, (plan.effective.w, plan.contract_w), reply_to, reply);
     }
 
+    /// Whether `w` replicas of `vnode`, including this one, have every write that this node has sent.
+    pub(in crate::request) fn has_confirmed_all(
+        &self,
+        batch: &Batch,
+        vnode: VnodeId,
+        w: u8,
+    ) -> bool {
+        let routes = &self.cluster.routes;
+        let has_all = |peer: MemberIndex| {
+            batch.outgoing.get(usize::from(peer)).is_none_or(|unsent| unsent.reps == 0)
+                && self
+                    .replication
+                    .outbox(peer)
+                    .is_some_and(|it| it.lag(batch.monotonic).changes == 0)
+        };
+        let peers = routes.recipients(routes.replica_set(vnode), &[]);
+        let mut confirming = peers.filter(|it| it.is_quorum_eligible && has_all(it.peer));
+        w < 2 || confirming.nth(usize::from(w) - 2).is_some()
+    }
+
     /// Returns the deadline for the acknowledgements of the last command's records. A peer that has
     /// forwarded it is kept waiting as long.
     pub(super) fn begin_ack_wait(&self, batch: &Batch, reply_to: Option<&ReplyTo>) -> MonotonicMs {
@@ -139,7 +159,8 @@ impl QuorumCoordinator {
     /// Sends the records of the last command to every other replica (into its backlog if it has no
     /// link) and to the fallback replicas. Returns the quorum-eligible recipients as a bitmap of
     /// replica indexes, and registers `waiter` with each. The peers needed for W copies, and at
-    /// least one, get the records at once; the others shortly after.
+    /// least one, get the records at once; the others shortly after. Without records, `waiter` waits
+    /// for the earlier writes.
     pub(crate) fn replicate(
         &self,
         batch: &mut Batch,
