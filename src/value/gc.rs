@@ -83,7 +83,8 @@ pub enum RecordCoverage {
     FullState,
     /// The record is the change: merging it into the old state again gives the same result.
     Delta,
-    /// The record is not enough: part of it is dead here, and only the GC watermark says so.
+    /// The record is not enough: something is dead here, and only the GC watermark or an expiry
+    /// says so.
     Insufficient,
 }
 
@@ -140,9 +141,44 @@ impl Record<'_> {
         context.vector().iter().chain(context.cloud()).any(|mark| is_match(mark.dot))
     }
 
+    /// The first dot of a write whose author had nothing of the key, and has created it.
+    fn creation_dot(&self) -> Option<Dot> {
+        let created = match self {
+            Record::Plain(plain) => return (plain.n == 1).then_some(plain.dot),
+            Record::FullState(whole) => whole,
+            Record::Delta(fragment) => fragment.entry(),
+            _ => return None,
+        };
+        let [meta] = &created.meta[..] else { return None };
+        let mut marks = created.context.vector().iter().chain(created.context.cloud());
+        let is_first_write = marks.all(|mark| mark.dot.actor == meta.dot.actor && mark.n == 1);
+        let is_all_new = !created.has_no_value() && created.oldest_version() == meta.dot.hlc;
+        (is_first_write && is_all_new && meta.specifies_ttl()).then_some(meta.dot)
+    }
+
     /// [Merges](Record::merge_into) the record into `entry`, given the local GC watermark
     /// `watermark` and the sender's watermark `sender_watermark`.
+    ///
+    /// Replicas drop an expired key at different moments. So a write that creates the key removes
+    /// what had expired here, as if its author had still seen that. Otherwise the next EXPIRE would
+    /// look like an extension of the old value.
     pub fn merge_with_watermarks(
+        &self,
+        entry: &mut Entry,
+        watermark: &Watermark,
+        sender_watermark: &Watermark,
+        forked_at: Hlc,
+    ) -> RecordCoverage {
+        let has_ttl = entry.meta.iter().any(|meta| meta.expire_at.is_some());
+        let created = has_ttl.then(|| self.creation_dot()).flatten();
+        let has_dropped = created.is_some_and(|dot| {
+            !entry.context.contains(dot) && entry.drop_expired(Hlc(dot.hlc.0.saturating_sub(1)))
+        });
+        let coverage = self.merge_below_watermarks(entry, watermark, sender_watermark, forked_at);
+        if has_dropped { RecordCoverage::Insufficient } else { coverage }
+    }
+
+    fn merge_below_watermarks(
         &self,
         entry: &mut Entry,
         watermark: &Watermark,

@@ -4,9 +4,12 @@
 
 use kvorum_base::id::Actor;
 use kvorum_base::time::{Dot, Hlc, UnixMs};
+use kvorum_causality::watermark::Watermark;
 
+use crate::apply::Delta;
 use crate::entry::Entry;
 use crate::mutation::{Amount, Edit, Expire, Mutation};
+use crate::record::Record;
 use crate::view::ValueKind;
 
 const NOW: UnixMs = UnixMs(1_000_000);
@@ -297,6 +300,30 @@ fn replaced_extension_still_outlives_a_concurrent_ttl() {
             let ends = if last.is_some() { ", ends" } else { "" };
             assert_eq!(describe_at(&extended, after), format!("{expected}{ends}"), "{unseen:?}");
         }
+    }
+}
+
+/// The coordinator has freed the expired key, and this replica has not yet.
+#[test]
+fn creation_removes_what_had_expired_on_the_replica() {
+    let (after, end) = (UnixMs(LATER.0 + 1), Some(UnixMs(2 * LATER.0)));
+    for (old, new, expected) in [
+        (incr(100), incr(1), "string: 1, ends"),
+        (incr(100), set("1"), "string: 1, ends"),
+        (hset("old", "1"), hset("new", "1"), "hash: new=1, ends"),
+    ] {
+        let (mut replica, mut coordinator) = (Entry::new(), Entry::new());
+        write(&mut replica, 1, &old);
+        write(&mut replica, 1, &Mutation::Expire(Some(LATER)));
+        for (ticks, change) in [(0, new), (9, Mutation::Expire(end))] {
+            let record = match coordinator.apply(&change, dot_at(after, ticks), after) {
+                Ok(Delta::Fragment(fragment)) => Record::Delta(fragment),
+                _ => Record::FullState(coordinator.clone()),
+            };
+            let none = &Watermark::NONE;
+            record.merge_with_watermarks(&mut replica, none, none, Hlc::ZERO);
+        }
+        assert_eq!(describe_at(&replica, after), expected);
     }
 }
 
