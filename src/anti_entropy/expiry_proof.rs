@@ -35,7 +35,8 @@ pub type LostMembers = BTreeMap<NodeId, u32>;
 
 /// A message of the protocol.
 ///
-/// Layout: `0 │ time u64`, or `1 │ time u64 │ has hints u8 │ { node u16 · links u32 } …`
+/// Layout: `0 │ time u64`, or `1 │ time u64 │ flags u8 │ { node u16 · links u32 } …`. The flags are
+/// 1 for hints, and 2 for data that may be missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ProofMessage {
     /// Asks for the receiver's writes up to this time.
@@ -51,6 +52,8 @@ pub struct ProofReply {
     pub until: UnixMs,
     /// Whether it has hints that the requester has not acknowledged.
     pub has_hints: bool,
+    /// Whether it has lost data that only absent members can restore.
+    pub may_lack_data: bool,
     /// The members from which it takes no writes.
     pub lost: LostMembers,
 }
@@ -64,10 +67,10 @@ impl ProofMessage {
                 out.put_u8(0);
                 out.put_u64(until.0);
             }
-            ProofMessage::Reply(ProofReply { until, has_hints, lost }) => {
+            ProofMessage::Reply(ProofReply { until, has_hints, may_lack_data, lost }) => {
                 out.put_u8(1);
                 out.put_u64(until.0);
-                out.put_u8(u8::from(*has_hints));
+                out.put_u8(u8::from(*has_hints) | u8::from(*may_lack_data) << 1);
                 for (node, links) in lost {
                     out.put_u16(node.0);
                     out.put_u32(*links);
@@ -86,11 +89,12 @@ impl ProofMessage {
         match (at.u8()?, UnixMs(at.u64()?)) {
             (0, until) => at.end().map(|()| ProofMessage::Request(until)),
             (1, until) => {
-                let (has_hints, mut lost) = (at.u8()? != 0, LostMembers::new());
+                let (flags, mut lost) = (at.u8()?, LostMembers::new());
+                let (has_hints, may_lack_data) = (flags & 1 != 0, flags & 2 != 0);
                 while !at.is_empty() {
                     lost.insert(NodeId(at.u16()?), at.u32()?);
                 }
-                Ok(ProofMessage::Reply(ProofReply { until, has_hints, lost }))
+                Ok(ProofMessage::Reply(ProofReply { until, has_hints, may_lack_data, lost }))
             }
             _ => Err(WireError::Malformed("kind of an expiry proof")),
         }
@@ -104,6 +108,8 @@ pub struct PeerEvidence {
     pub until: UnixMs,
     /// As in the last reply.
     pub lost: LostMembers,
+    /// As in the last reply.
+    pub may_lack_data: bool,
     /// Whether it has delivered the hints that it got from the lost members.
     pub has_delivered_hints: bool,
 }
@@ -120,7 +126,8 @@ impl PeerEvidence {
     pub fn on_reply(&mut self, reply: ProofReply) {
         self.has_delivered_hints =
             self.newly_lost(&reply).is_empty() && (self.has_delivered_hints || !reply.has_hints);
-        (self.until, self.lost) = (reply.until, reply.lost);
+        (self.until, self.may_lack_data) = (reply.until, reply.may_lack_data);
+        self.lost = reply.lost;
     }
 }
 
@@ -222,6 +229,7 @@ mod tests {
         let reply = |links, has_hints| ProofReply {
             until: UnixMs(5),
             has_hints,
+            may_lack_data: false,
             lost: [(NodeId(3), links)].into(),
         };
         let mut evidence = PeerEvidence::default();
@@ -248,8 +256,13 @@ mod tests {
     #[test]
     fn messages_match_golden_bytes_and_garbage_is_rejected() {
         let lost = [(NodeId(3), 4)].into();
-        let reply = ProofMessage::Reply(ProofReply { until: UnixMs(2), has_hints: true, lost });
-        let bytes = [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 3, 0, 4, 0, 0, 0];
+        let reply = ProofMessage::Reply(ProofReply {
+            until: UnixMs(2),
+            has_hints: true,
+            may_lack_data: true,
+            lost,
+        });
+        let bytes = [1, 2, 0, 0, 0, 0, 0, 0, 0, 3, 3, 0, 4, 0, 0, 0];
         assert_eq!(reply.to_bytes(), bytes);
         for message in [reply, ProofMessage::Request(UnixMs(7))] {
             assert_eq!(ProofMessage::decode(&message.to_bytes()), Ok(message));

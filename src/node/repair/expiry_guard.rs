@@ -202,7 +202,10 @@ impl ExpiryGuard {
                 }
                 for (peer, until) in requests {
                     let has_hints = self.hints.hints_for(routes.node(peer)).0 > 0;
-                    let reply = ProofReply { until: until.min(now), has_hints, lost: self.lost() };
+                    let may_lack_data =
+                        !self.cluster.unsettled.read(|it| it.recovery().is_complete());
+                    let (until, lost) = (until.min(now), self.lost());
+                    let reply = ProofReply { until, has_hints, may_lack_data, lost };
                     self.send(peer, &ProofMessage::Reply(reply));
                 }
             }
@@ -258,12 +261,11 @@ impl ExpiryGuard {
         let members = groups.iter().flat_map(|(members, _)| members);
         let evidence: BTreeMap<MemberIndex, PeerEvidence> =
             members.map(|&member| (member, self.evidence_of(member, vnode, now))).collect();
-        let is_whole = !self.cluster.unsettled.read(|it| it.recovery().may_lack_data(vnode));
         let witness = |member: &MemberIndex| Witness {
             node: routes.node(*member),
             heard_until: evidence[member].until,
             is_intact: routes.reachability(*member).is_quorum_eligible()
-                && (*member != me || is_whole),
+                && !evidence[member].may_lack_data,
             lost: &evidence[member].lost,
         };
         let of_groups = groups
@@ -296,9 +298,16 @@ impl ExpiryGuard {
     /// What this node has of the writes to `vnode` that `member` has made or acknowledged.
     fn evidence_of(&self, member: MemberIndex, vnode: VnodeId, now: UnixMs) -> PeerEvidence {
         let (routes, replication) = (&self.cluster.routes, &self.executor.replication);
-        let assumed = |until| PeerEvidence { until, lost: self.lost(), has_delivered_hints: true };
+        let assumed = |until| PeerEvidence {
+            until,
+            lost: self.lost(),
+            may_lack_data: false,
+            has_delivered_hints: true,
+        };
         if member == routes.me() {
-            return assumed(now);
+            let may_lack_data =
+                self.cluster.unsettled.read(|it| it.recovery().may_lack_data(vnode));
+            return PeerEvidence { may_lack_data, ..assumed(now) };
         }
         // Read first: what arrives after the checks below may follow an unmerged write.
         let node = routes.node(member);

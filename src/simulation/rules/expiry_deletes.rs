@@ -443,3 +443,62 @@ fn deadline_beyond_the_last_timestamp_does_not_wrap_around() {
         assert_eq!(run(cluster, 3, "EXISTS 0 1 2"), Value::Integer(3));
     });
 }
+
+/// Each replica drops an expired key at another moment.
+#[test]
+fn key_that_is_created_again_soon_after_its_expiry_has_nothing_of_the_old_one() {
+    const COUNT: usize = 200;
+    // The old write, the new one, and a read that must then answer 1.
+    const KINDS: [[&str; 3]; 4] = [
+        ["INCRBY counter:# 100", "INCR counter:#", "INCRBY counter:# 0"],
+        ["HSET hash:# old 1", "HSET hash:# new 1", "HLEN hash:#"],
+        ["RPUSH list:# old old", "RPUSH list:# new", "LLEN list:#"],
+        ["SADD set:# old", "COPY template set:#", "SCARD set:#"],
+    ];
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let cluster = &start(3, level, "");
+            let key_of = |words: &str| words.split(' ').nth(1).expect("a key").to_owned();
+            run(cluster, 1, "SADD template new");
+            for [old, ..] in KINDS {
+                run_each(cluster, 1, 0..COUNT, old);
+                run_each(cluster, 1, 0..COUNT, &format!("PEXPIRE {} 3000", key_of(old)));
+            }
+            // The new keys are by another actor.
+            run(cluster, 1, "KV.CLUSTER FAILOVER");
+            thread::sleep(Duration::from_secs(3));
+            for nth in 0..COUNT {
+                for [old, new, _] in KINDS {
+                    run_each(cluster, 1, nth..nth + 1, new);
+                    run_each(cluster, 1, nth..nth + 1, &format!("EXPIRE {} 1000", key_of(old)));
+                }
+                thread::sleep(Duration::from_millis(20));
+            }
+            settle();
+            await_equal(cluster);
+            for (nth, [.., read]) in (0..COUNT).flat_map(|nth| KINDS.map(|it| (nth, it))) {
+                let read = read.replace('#', &nth.to_string());
+                assert_eq!(run(cluster, 1, &read), Value::Integer(1), "{read}");
+            }
+            let status = cluster.tool(1, &["status"]).1;
+            assert!(status.contains("no problems") && !status.contains("set aside"), "{status}");
+        }
+    });
+}
+
+#[test]
+fn refilled_replica_is_no_witness_of_the_ttls_that_it_has_lost() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        run_each(cluster, 1, 0..KEYS, "KV.QUORUM W 3 SET key:# value EX 20");
+        assert!(cluster.terminate(1).success());
+        run_each(cluster, 2, 0..KEYS, "PERSIST key:#");
+        assert!(cluster.terminate(2).success());
+        cluster.kill_and_wipe(3);
+        [1, 3].into_iter().for_each(|node| cluster.launch(node));
+        thread::sleep(2 * PAST_EXPIRY);
+        cluster.restart(2);
+        await_equal(cluster);
+        assert_eq!(run(cluster, 1, "DBSIZE"), Value::Integer(KEYS as i64));
+    });
+}
