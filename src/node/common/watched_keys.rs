@@ -1,6 +1,6 @@
 //! WATCH state: the digests of keys at the time that a client started to watch them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_base::hash::Digest;
 use kvorum_runtime::lock::Mutex;
@@ -16,6 +16,8 @@ struct WatchState {
     /// The index of each key's entry.
     indexes: BTreeMap<Vec<u8>, usize>,
     entries: Vec<WatchEntry>,
+    /// The keys whose last WATCH has met a failure of the cluster.
+    unguarded: BTreeSet<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -34,9 +36,10 @@ impl WatchedKeys {
 
     /// Adds keys, and returns the index of the first.
     pub fn begin<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> usize {
-        let WatchState { indexes, entries } = &mut *self.0.lock();
+        let WatchState { indexes, entries, unguarded } = &mut *self.0.lock();
         let from = entries.len();
         for key in keys {
+            unguarded.remove(key);
             indexes.insert(key.to_vec(), entries.len());
             entries.push(WatchEntry { from, digest: None });
         }
@@ -47,9 +50,13 @@ impl WatchedKeys {
     /// the client.
     pub(crate) fn on_digests(&self, from: usize, reply: &[u8]) -> ReplyBytes {
         let body = reply.split(|&byte| byte == b'\n').next().map_or(0, |line| line.len() + 1);
-        let WatchState { indexes, entries } = &mut *self.0.lock();
+        let WatchState { indexes, entries, unguarded } = &mut *self.0.lock();
         let Some(digests) = reply.get(body..).filter(|_| reply.first() == Some(&b'$')) else {
-            indexes.retain(|_, index| entries[*index].from != from);
+            let failed = Vec::from_iter(indexes.extract_if(.., |_, at| entries[*at].from == from));
+            // Redis refuses these keys too, and then runs the transaction.
+            if !reply.starts_with(b"-CROSSSLOT") {
+                unguarded.extend(failed.into_iter().map(|(key, _)| key));
+            }
             return ReplyBytes::from(reply);
         };
         for (key, bytes) in entries[from..].iter_mut().zip(digests.as_chunks().0) {
@@ -58,9 +65,15 @@ impl WatchedKeys {
         ReplyBytes::from(b"+OK\r\n")
     }
 
+    /// Whether EXEC must abort, because a key may have changed unseen. A WATCH never fails in Redis,
+    /// so libraries may not look at its reply.
+    pub fn has_unguarded_keys(&self) -> bool {
+        !self.0.lock().unguarded.is_empty()
+    }
+
     /// The watched keys, each once, with their digests. Keys whose WATCH failed are not watched.
     pub fn snapshot(&self) -> Vec<(Vec<u8>, Digest)> {
-        let WatchState { indexes, entries } = &*self.0.lock();
+        let WatchState { indexes, entries, .. } = &*self.0.lock();
         let known =
             indexes.iter().filter_map(|(key, &index)| Some((key.clone(), entries[index].digest?)));
         known.collect()

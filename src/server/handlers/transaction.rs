@@ -107,9 +107,13 @@ impl Session {
         };
         let watched =
             if unlikely!(self.is_watching()) { self.multi.watched.snapshot() } else { Vec::new() };
+        let is_unguarded = unlikely!(self.is_watching()) && self.multi.watched.has_unguarded_keys();
         self.end_multi();
         if queue.is_aborted {
             return out.error("EXECABORT Transaction discarded because of previous errors.");
+        }
+        if is_unguarded {
+            return out.null_array();
         }
         let is_observed = is_monitored || self.tracking.is_some();
         if unlikely!(is_observed)

@@ -307,3 +307,26 @@ fn counter_that_was_huge_takes_small_increments() {
         }
     });
 }
+
+#[test]
+fn exec_after_a_watch_that_has_failed_is_aborted() {
+    simulate(|| {
+        let cluster = &start(3, QUORUM, "");
+        let mut client = cluster.client(3);
+        let exec = |client: &mut Client| {
+            ["MULTI", "SET key 1", "EXEC"].map(|words| client.run(words).unwrap())[2].clone()
+        };
+        for watches_again in [false, true] {
+            cluster.partition(&[3], &[1, 2]);
+            settle();
+            assert!(client.run("WATCH key").unwrap().is_rejection());
+            cluster.heal();
+            settle();
+            if watches_again {
+                assert_eq!(client.run("WATCH key").unwrap(), Value::ok());
+            }
+            assert_eq!(exec(&mut client) == Value::Array(vec![Value::ok()]), watches_again);
+            assert_eq!(exec(&mut client), Value::Array(vec![Value::ok()]));
+        }
+    });
+}
