@@ -97,15 +97,22 @@ impl<'v> Deletion<'v> {
         Deletion { references, policy, edits, header, deleted: BTreeSet::new() }
     }
 
-    /// Deletes the entries with an id, and returns the reply for it.
-    fn delete(&mut self, id: StreamId, acknowledging: Option<&[u8]>) -> i64 {
+    /// Deletes the entries with an id, and returns the reply for it. Concurrent writers may have
+    /// chosen the same id, and a group that is `acknowledging` one entry still needs the others.
+    fn delete(&mut self, id: StreamId, acknowledging: Option<&GroupProgress>) -> i64 {
         if self.deleted.contains(&id) {
             return NOT_FOUND;
         }
         let Deletion { references, policy, edits, header, deleted } = self;
-        let mut removed = 0;
+        let is_needed = |entry: &StreamEntry<'_>| {
+            acknowledging.is_some_and(|group| !group.has_passed(entry))
+                && references.stream.for_each_with_id(id, |_| ()) > 1
+        };
+        let (acknowledging, mut removed) = (acknowledging.map(GroupProgress::name), 0);
         let found = references.stream.for_each_with_id(id, |entry| {
-            removed += usize::from(references.try_remove(&entry, *policy, acknowledging, edits));
+            removed += usize::from(
+                !is_needed(&entry) && references.try_remove(&entry, *policy, acknowledging, edits),
+            );
         });
         if removed > 0 {
             header.removed = header.removed.saturating_add(removed as u64);
@@ -208,10 +215,10 @@ pub(crate) fn xackdel(call: &mut CommandContext<'_, '_>) {
     run(call, |call| {
         let (key, group) = (StreamKey::read(call, call.args[1])?, call.args[2]);
         let (stream, (policy, ids)) = (key.stream(), parse_policy_and_ids(&call.args[3..])?);
-        if !stream.has_group(group) {
+        let Some(progress) = stream.group(group) else {
             reply_not_found(call, ids.len());
             return Ok(());
-        }
+        };
         let (ids, mut deletion) = (parse_ids(ids)?, Deletion::new(stream, policy));
         let mut acknowledged = BTreeSet::new();
         call.reply.array(ids.len());
@@ -219,7 +226,7 @@ pub(crate) fn xackdel(call: &mut CommandContext<'_, '_>) {
             let mut outcome = NOT_FOUND;
             if stream.pending(group, id).is_some() && acknowledged.insert(id) {
                 deletion.edits.remove_pending(group, id);
-                outcome = deletion.delete(id, Some(group)).max(DELETED);
+                outcome = deletion.delete(id, Some(&progress)).max(DELETED);
             }
             call.reply.integer(outcome);
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::platform::thread;
 use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value, text};
 use crate::support::cluster::{Cluster, Options};
@@ -297,5 +298,33 @@ fn long_stream_is_compressed_and_stays_whole_under_a_later_memory_limit() {
             sum += all.iter().map(|value| value.parse::<usize>().unwrap()).sum::<usize>();
         }
         assert_eq!(sum, ENTRIES * (ENTRIES + 1) - 2 * 30_000);
+    });
+}
+
+#[test]
+fn group_delivers_entries_whose_chosen_ids_were_used_on_the_other_side() {
+    simulate(|| {
+        let cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+        let run_all = |node: usize, lines: &str| {
+            let client = &mut cluster.client(node);
+            let lines = lines.split("; ").map(|line| format!("KV.QUORUM W 1 {line}"));
+            lines.map(|line| run_until_accepted(client, &line)).last().expect("a line")
+        };
+        run_all(1, "XGROUP CREATE twin g 0 MKSTREAM; XGROUP CREATE reset g 0 MKSTREAM");
+        run_all(1, "XADD reset 900 f old");
+        cluster.await_settled();
+        cluster.partition(&[1], &[2, 3]);
+        thread::sleep(Duration::from_secs(10));
+        run_all(2, "XADD twin 7 f b; XREADGROUP GROUP g c STREAMS twin >");
+        run_all(2, "DEL reset; XGROUP CREATE reset g 0 MKSTREAM");
+        run_all(1, "XADD twin 7 f a; XREADGROUP GROUP g c STREAMS reset >");
+        cluster.heal();
+        thread::sleep(Duration::from_secs(10));
+        let twin = run_all(3, "XACKDEL twin g IDS 1 7; XREADGROUP GROUP g c STREAMS twin >");
+        assert_eq!(values(&twin), ["a"]);
+        for id in ["1", "2", "901"] {
+            let lines = format!("XADD reset {id} f {id}; XREADGROUP GROUP g c STREAMS reset >");
+            assert_eq!(values(&run_all(3, &lines)), [id]);
+        }
     });
 }

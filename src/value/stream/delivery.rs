@@ -41,13 +41,15 @@ struct StoredMark {
     name: OwnedName,
     dot: Dot,
     mark: ProgressMark,
+    /// Whether no mark of the group has a lower id.
+    is_lowest: bool,
 }
 
 impl StoredMark {
     /// Whether the mark applies to the entries of this write. Its own author adds only greater ids
-    /// later.
+    /// later, unless the stream was begun again concurrently, with a lower mark.
     fn knows(&self, dot: Dot) -> bool {
-        dot.actor == self.dot.actor
+        dot.actor == self.dot.actor && self.is_lowest
             || self.mark.known.as_ref().is_none_or(|known| is_under(known, dot))
     }
 
@@ -84,14 +86,18 @@ pub struct GroupProgress {
 impl StreamView<'_> {
     /// The progress of a group; `None` if there is no such group.
     pub fn group(self, group: &[u8]) -> Option<GroupProgress> {
-        let (prefix, mut marks) = (name::of_group(name::PROGRESS, group), SmallVec::new());
+        let (prefix, mut marks) =
+            (name::of_group(name::PROGRESS, group), SmallVec::<StoredMark, 1>::new());
         self.scan(&prefix, &prefix, |name, cell| {
             // A malformed mark claims nothing.
             let mark = ProgressMark::decode_or_default(&text_of(cell));
-            marks.push(StoredMark { name: OwnedName::from(name), dot: dot_of(cell), mark });
+            let (name, dot) = (OwnedName::from(name), dot_of(cell));
+            marks.push(StoredMark { name, dot, mark, is_lowest: true });
             true
         });
-        (!marks.is_empty()).then(|| GroupProgress { name: OwnedName::from(group), marks })
+        let lowest = marks.iter().map(|stored| stored.mark.id).min()?;
+        marks.iter_mut().for_each(|stored| stored.is_lowest = stored.mark.id == lowest);
+        Some(GroupProgress { name: OwnedName::from(group), marks })
     }
 
     /// Whether there is such a group.
