@@ -27,6 +27,7 @@ use kvorum_rdb::file::KeyHeader;
 use kvorum_rdb::value::RdbValue;
 
 use crate::backup::catalog::format_time;
+use crate::describe_key;
 use crate::feed::connection::{FeedConnection, RoundStart, RoundSummary};
 use crate::feed::follower::{FeedSink, Follower};
 use crate::feed::{FollowerKind, Setback};
@@ -36,7 +37,6 @@ use crate::report::{TransferReport, counted};
 use crate::source::LiveServer;
 use crate::stop_request::StopRequest;
 use crate::target::TargetCluster;
-use crate::{describe_key, now_ms};
 
 use marker::{ExportMarker, is_marker};
 use primary::{ExportItem, Primary, as_retry};
@@ -458,7 +458,7 @@ impl FeedSink for ServerExport<'_> {
 
 /// Deadlines are absolute, so a clock that is ahead removes keys early.
 fn warn_of_clock(target_lead_ms: i64, start: &RoundStart, report: &mut TransferReport) {
-    let cluster_lead_ms = start.catalog.time_ms as i64 - now_ms() as i64;
+    let cluster_lead_ms = start.catalog.time_ms as i64 - primary::steady_now_ms();
     let lead_ms = target_lead_ms - cluster_lead_ms;
     if lead_ms > CLOCK_LEAD_MAX_MS {
         let seconds = lead_ms / 1_000;

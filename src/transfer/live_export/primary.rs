@@ -1,6 +1,7 @@
 //! One primary of an export's target: its connection, and the writes that wait for it.
 
 use std::io;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 
@@ -8,6 +9,7 @@ use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_net::resp_connection::{RespConnection, put_request};
 use kvorum_rdb::Dialect;
 use kvorum_resp::value::RespValue;
+use kvorum_runtime::time::Instant;
 
 use super::marker::{self, FoundMarker};
 use crate::connection::{Requester, TOO_MANY_CLIENTS, info_value, send_transaction};
@@ -80,6 +82,12 @@ pub(super) struct Primary {
     items: Vec<WaitingRequest>,
     /// The database that they leave selected.
     database: u64,
+}
+
+/// This machine's time without later steps, which a target on the same machine would share.
+pub(super) fn steady_now_ms() -> i64 {
+    static ORIGIN: LazyLock<(u64, Instant)> = LazyLock::new(|| (now_ms(), Instant::now()));
+    ORIGIN.0 as i64 + ORIGIN.1.elapsed().as_millis() as i64
 }
 
 impl Primary {
@@ -206,7 +214,7 @@ impl Primary {
         let info = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default());
         let number = |name| info_value(&info, name).and_then(|it| it.parse().ok()).unwrap_or(0);
         let time_ms = Some(number("server_time_usec") / 1_000).filter(|&time_ms: &u64| time_ms > 0);
-        self.clock_lead_ms = time_ms.map_or(0, |time_ms| time_ms as i64 - now_ms() as i64);
+        self.clock_lead_ms = time_ms.map_or(0, |time_ms| time_ms as i64 - steady_now_ms());
         let limit = Some(number("maxmemory")).filter(|limit| *limit > 0).unwrap_or(u64::MAX);
         Ok((limit.saturating_sub(number("used_memory")), number("evicted_keys")))
     }
