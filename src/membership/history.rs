@@ -103,6 +103,12 @@ impl History {
             // The peer sends another claim once it has taken these ids.
             return;
         }
+        if !self.is_established() && theirs.is_established() && self.is_older_than(theirs) {
+            // Backups name a history by its oldest id, which a slow clock must not change.
+            let oldest = theirs.ids.first().copied().unwrap_or_default();
+            let after = |own: &u64| oldest.saturating_add(own & u64::from(u32::MAX));
+            self.ids = self.ids.iter().map(after).collect();
+        }
         self.ids = self.ids.union(&theirs.ids).copied().take(IDS_MAX).collect();
         self.unmet
             .retain(|it| it != node && (!theirs.is_established() || theirs.unmet.contains(it)));
@@ -282,6 +288,14 @@ mod tests {
         assert_eq!([&n1, &old_n2, &n2].map(is_shown_by), [false, false, true]);
         n3.history.unmet.insert(n1.node);
         link(&mut n1, &mut n3);
+    }
+
+    #[test]
+    fn empty_node_with_a_slow_clock_leaves_the_oldest_id() {
+        let [mut n1, ..] = cluster(100);
+        let oldest = n1.history.ids.first().copied();
+        link(&mut n1, &mut directory(New, 3, 3, 1));
+        assert_eq!((n1.history.ids.first().copied(), n1.history.ids.len()), (oldest, 4));
     }
 
     #[test]
