@@ -23,6 +23,7 @@ use super::multi_key::MultiKeyCommand;
 use super::quorum::QuorumCoordinator;
 use super::served_pops::is_blocking;
 use super::txn::LocalTxn;
+use super::txn::request_kind::is_read_only_txn;
 
 /// A request that may run on this node now.
 #[derive(Clone, Copy)]
@@ -140,6 +141,7 @@ impl<'r> AdmittedRequest<'r> {
             && out.bytes.get(mark) != Some(&b'-')
             && !is_blocking(self.task.request)
             && !coordinator.has_confirmed_all(batch, self.task.vnode, self.w.0)
+            && !is_read_only_txn(self.task.request)
     }
 
     /// The same for a request whose reply waits by itself, and not with those of a run.

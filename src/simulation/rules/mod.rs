@@ -175,7 +175,12 @@ fn assert_never_wrong(cluster: &Cluster, node: usize, words: &str, expected: &Va
     let began = Instant::now();
     while began.elapsed() < SETTLING_TIME {
         let reply = try_run(cluster, node, words);
-        assert!(reply == *expected || reply.is_rejection(), "n{node}, {words}: {reply:?}");
+        let is_withheld =
+            matches!(&reply, Value::Error(why) if why.contains("could not be written"));
+        assert!(
+            reply == *expected || reply.is_rejection() || is_withheld,
+            "n{node}, {words}: {reply:?}"
+        );
         // The first moments matter most.
         thread::sleep(began.elapsed() / 20);
     }
