@@ -263,3 +263,19 @@ fn backup_warns_of_a_member_that_serves_behind_a_cut_link() {
         }
     });
 }
+
+#[test]
+fn backup_warns_if_a_refilled_replica_still_waits_for_the_absent_one() {
+    simulate(|| {
+        let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 4"));
+        cluster.await_settled();
+        assert!(cluster.terminate(1).success());
+        write_through(&cluster, 2, ["key".to_owned()].into_iter());
+        assert!(cluster.terminate(2).success());
+        cluster.kill_and_wipe(3);
+        [1, 3].into_iter().for_each(|node| cluster.launch(node));
+        thread::sleep(Duration::from_secs(20));
+        let (started, _) = back_up_with(&cluster, 1, "");
+        assert!(started["warnings"].text().contains("may be only on n2"), "{started:?}");
+    });
+}

@@ -27,6 +27,7 @@ impl BackupPlan {
         backups: &Arc<Backups>,
         tolerance: BackupTolerance,
     ) -> Result<BackupPlan, String> {
+        let behind = copies_behind(backups).await;
         let (version, mut plan) = (backups.cluster.routes.version(), BackupPlan::default());
         let mut unserved = Vec::new();
         for vnode in backups.cluster.used_vnodes() {
@@ -45,7 +46,7 @@ impl BackupPlan {
                 None => return Err("TRYAGAIN some keys cannot be read without a leader".into()),
             }
             if group.is_none() {
-                plan.check_absent_writes(backups, (vnode, source), tolerance)?;
+                plan.check_absent_writes(backups, (vnode, source), &behind, tolerance)?;
             }
         }
         if backups.cluster.routes.version() != version {
@@ -67,13 +68,18 @@ impl BackupPlan {
         &mut self,
         backups: &Backups,
         (vnode, source): (VnodeId, Option<NodeId>),
+        behind: &BTreeSet<(VnodeId, NodeId)>,
         tolerance: BackupTolerance,
     ) -> Result<(), String> {
         let routes = &backups.cluster.routes;
         let is_absent = |peer: &&MemberIndex| !routes.reachability(**peer).is_quorum_eligible();
         let copies = usize::from(backups.cluster.strictest_at(vnode).w_min());
         let may_hide_writes = |group: &[MemberIndex]| {
-            group.iter().filter(is_absent).count() >= copies.min(group.len())
+            let is_no_witness = |peer: &&MemberIndex| {
+                is_absent(peer) || behind.contains(&(vnode, routes.node(**peer)))
+            };
+            group.iter().any(|peer| is_absent(&peer))
+                && group.iter().filter(is_no_witness).count() >= copies.min(group.len())
         };
         if !routes.quorum_groups(vnode).any(may_hide_writes) {
             return Ok(());
@@ -107,14 +113,9 @@ impl BackupPlan {
         tolerance: BackupTolerance,
     ) -> Result<(), String> {
         let mut best = vec![(CopyRank::default(), backups.cluster.id()); vnodes.len()];
-        let request = |member| (member, BackupRequest::Rank(vnodes.to_vec()));
-        for (member, reply) in
-            backups.ask_each(backups.reachable_members().into_iter().map(request)).await
-        {
-            let Ok(reply) = reply else { continue };
-            let mut at = Cursor::new(&reply);
-            for best in &mut best {
-                *best = (*best).max((CopyRank::decode(&mut at).unwrap_or_default(), member));
+        for (member, ranks) in rank_copies(backups, vnodes).await {
+            for (best, rank) in best.iter_mut().zip(ranks) {
+                *best = (*best).max((rank, member));
             }
         }
         for (&vnode, (rank, source)) in vnodes.iter().zip(best) {
@@ -147,6 +148,35 @@ impl BackupPlan {
         }
         Ok(())
     }
+}
+
+/// The ranks of `vnodes` on each member that answers.
+async fn rank_copies(backups: &Arc<Backups>, vnodes: &[VnodeId]) -> Vec<(NodeId, Vec<CopyRank>)> {
+    let request = |member| (member, BackupRequest::Rank(vnodes.to_vec()));
+    let replies = backups.ask_each(backups.reachable_members().into_iter().map(request)).await;
+    let decode = |reply: Vec<u8>| {
+        let mut at = Cursor::new(&reply);
+        vnodes.iter().map(|_| CopyRank::decode(&mut at).unwrap_or_default()).collect()
+    };
+    replies.into_iter().filter_map(|(member, reply)| Some((member, decode(reply.ok()?)))).collect()
+}
+
+/// The copies that may have lost acknowledged writes, of the vnodes that have an absent replica.
+async fn copies_behind(backups: &Arc<Backups>) -> BTreeSet<(VnodeId, NodeId)> {
+    let is_exposed = |vnode: &VnodeId| {
+        backups.executor.groups.of_vnode(*vnode).is_none()
+            && !absent_replicas(backups, *vnode).is_empty()
+    };
+    let vnodes = Vec::from_iter(backups.cluster.used_vnodes().filter(is_exposed));
+    let mut behind = BTreeSet::new();
+    if !vnodes.is_empty() {
+        for (member, ranks) in rank_copies(backups, &vnodes).await {
+            let has_lost = |state| matches!(state, CopyState::Damaged | CopyState::Behind);
+            let own = vnodes.iter().zip(ranks).filter(|(_, rank)| has_lost(rank.state));
+            behind.extend(own.map(|(&vnode, _)| (vnode, member)));
+        }
+    }
+    behind
 }
 
 /// The replicas of `vnode` that are not quorum-eligible, sorted.

@@ -218,12 +218,20 @@ impl Backups {
         }
     }
 
-    /// Encodes the rank of this node's copy of each of `vnodes`.
+    /// Encodes the rank of this node's copy of each of `vnodes`. One that serves may still lack what
+    /// only absent members can restore.
     fn rank_copies(&self, vnodes: &[VnodeId], reply: &mut Vec<u8>) {
         let views = self.linear.views();
         for &vnode in vnodes {
             let rank = match views.iter().find(|view| view.spec.vnodes.contains(&vnode.0)) {
-                None => CopyRank { state: self.state_of_copy(vnode), last_entry: (0, 0) },
+                None => {
+                    let at_best = match self.cluster.unsettled.read(|it| it.recovery().loss(vnode))
+                    {
+                        Some(LossExtent::Tail | LossExtent::Anything) => CopyState::Behind,
+                        Some(LossExtent::Unacknowledged) | None => CopyState::Intact,
+                    };
+                    CopyRank { state: self.state_of_copy(vnode).min(at_best), last_entry: (0, 0) }
+                }
                 Some(view) if view.is_loading || view.last.0 == 0 => CopyRank::default(),
                 Some(view) => CopyRank {
                     state: CopyState::Intact,
