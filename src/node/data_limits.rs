@@ -4,7 +4,7 @@
 mod agreed_settings;
 mod disk_reserve;
 mod eviction_wait;
-mod reported_policy;
+mod reported_settings;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -97,7 +97,8 @@ impl DataLimiter {
         let (groups, engine) = (self.engine.attached(), &self.engine);
         let has_refused = |it: &&Arc<Engine>| it.has_refused_value.swap(false, Ordering::Relaxed);
         let refusals = groups.iter().chain([engine]).filter(has_refused).count();
-        let is_full = || engine.store.is_full() || engine.indexes.lacks_room() || refusals > 0;
+        let has_full_store = || groups.iter().chain([engine]).any(|it| it.store.is_full());
+        let is_full = || has_full_store() || engine.indexes.lacks_room() || refusals > 0;
         let is = is_clearly_lower(own, agreed) && (was || is_full());
         if is_undersized.swap(is, Ordering::AcqRel) != is {
             self.cluster.update_local_state(&self.engine);

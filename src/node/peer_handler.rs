@@ -188,7 +188,7 @@ impl PeerHandler for NodePeerHandler {
         node.limiter.settings.on_link_up(index);
         if !handshake.capabilities.has(Capability::MemberSettings) {
             let (node, link) = (node.clone(), link.clone());
-            spawn(async move { node.limiter.poll_reported_policy(index, link).await });
+            spawn(async move { node.limiter.poll_reported_settings(index, link).await });
         }
         node.cluster.set_client_address(peer, handshake.client_address.as_ref());
         node.cluster.set_listener_ports(peer, handshake.listener_ports);

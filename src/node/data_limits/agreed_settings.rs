@@ -19,7 +19,6 @@ use kvorum_membership::member_settings::{
     LimitVote, MemberSettings, PolicyOverride, SettingsMessage, SizeLimit, lenient_median,
     majority_policy,
 };
-use kvorum_membership::usage::ResourceUsage;
 use kvorum_peer::message::Message;
 use kvorum_runtime::error;
 use kvorum_runtime::lock::Mutex;
@@ -37,8 +36,8 @@ type LimitOf = fn(&MemberSettings) -> SizeLimit;
 #[derive(Clone, Copy, Debug)]
 enum PeerSettings {
     Sent(MemberSettings),
-    /// It runs an earlier release, and has [reported](super::reported_policy) this policy.
-    Reported(EvictionPolicy),
+    /// It runs an earlier release, and has [reported](super::reported_settings) its policy and limits.
+    Reported(MemberSettings),
 }
 
 #[derive(Debug, Default)]
@@ -138,9 +137,9 @@ impl AgreedSettings {
         self.send(peer, &self.known.lock().message);
     }
 
-    pub(super) fn on_reported_policy(&self, node: NodeId, policy: EvictionPolicy) {
-        let known = self.known.lock().peers.insert(node, PeerSettings::Reported(policy));
-        if !matches!(known, Some(PeerSettings::Reported(old)) if old == policy) {
+    pub(super) fn on_reported_settings(&self, node: NodeId, settings: MemberSettings) {
+        let known = self.known.lock().peers.insert(node, PeerSettings::Reported(settings));
+        if !matches!(known, Some(PeerSettings::Reported(old)) if old == settings) {
             self.engine.idle.record_activity();
         }
     }
@@ -174,7 +173,9 @@ impl AgreedSettings {
         let of_peers = peers.iter().map(|(&node, its)| match *its {
             PeerSettings::Sent(its) if routes.index(node).is_some_and(is_down) => its.in_absence(),
             PeerSettings::Sent(its) => its,
-            PeerSettings::Reported(policy) => MemberSettings { policy, ..self.assume(node, own) },
+            PeerSettings::Reported(its) => {
+                MemberSettings { remove_lost_after_ms: own.remove_lost_after_ms, ..its }
+            }
         });
         Electorate {
             nodes: [self.cluster.id()].into_iter().chain(peers.keys().copied()).collect(),
@@ -182,20 +183,6 @@ impl AgreedSettings {
             policy_override,
             can_decide,
         }
-    }
-
-    /// The limits of a member of an earlier release. Its heartbeats have them, or else the size of
-    /// its machine.
-    fn assume(&self, node: NodeId, own: MemberSettings) -> MemberSettings {
-        let view = self.cluster.gossip_view(node, self.cluster.monotonic_now());
-        let usage = view.and_then(|view| view.report?.fullness).unwrap_or_default();
-        let limit = |own: SizeLimit, its: ResourceUsage| SizeLimit {
-            bytes: if own.bytes == 0 || its.limit == 0 { own.bytes } else { its.limit },
-            is_set_at_runtime: false,
-        };
-        let (maxmemory, maxdisk) =
-            (limit(own.maxmemory, usage.memory), limit(own.maxdisk, usage.disk));
-        MemberSettings { maxmemory, maxdisk, ..own }
     }
 
     /// One limit of each member of the electorate. If all are equal, their vnodes do not matter.

@@ -18,8 +18,7 @@ use kvorum_node::Node;
 use kvorum_node::common::Submitted;
 use kvorum_node::common::clock;
 use kvorum_node::common::reply_queue::ReplyBytes;
-use kvorum_node::health::HealthProbe;
-use kvorum_resp::decode::decode;
+use kvorum_node::health::{HealthProbe, REPORT_KIND, read_report};
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::value::{self, RespValue};
 use kvorum_ring::layout::Layout;
@@ -32,9 +31,6 @@ use super::stall_responder::try_report;
 use crate::Server;
 use crate::session::Session;
 use crate::session::flow_control::ExpectedReply;
-
-/// The name of the health report between nodes. An earlier release answers it with an error.
-pub(super) const REPORT_KIND: &[u8] = b"health";
 
 /// How long a peer has for its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -130,14 +126,6 @@ fn redis_dump(settings: &Settings) -> Option<String> {
     let mut paths =
         files.dir.iter().chain([&settings.data_dir]).map(|it| it.join(&files.dbfilename));
     Some(paths.find(|path| local_disk().exists(path).unwrap_or(false))?.display().to_string())
-}
-
-fn read_report(bytes: &[u8]) -> Option<(NodeId, HealthReport)> {
-    let (reply, _) = decode(bytes, Protocol::Resp3).ok()??;
-    let [RespValue::Integer(node), RespValue::Bulk(report)] = reply.as_items()? else {
-        return None;
-    };
-    Some((NodeId(u16::try_from(*node).ok()?), HealthReport::decode(report).ok()?))
 }
 
 /// `reader` is the client's user, unless it may read all keys.

@@ -9,7 +9,7 @@ use crate::support::filler::noise;
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{EVENTUAL, QUORUM, VNODES, WITHIN, run, run_each, settle, start};
+use super::{EVENTUAL, QUORUM, VNODES, WITHIN, run, run_each, settle, start, try_run};
 
 const CACHE: &str = "--maxmemory 2mb --maxmemory-policy allkeys-lru";
 
@@ -80,10 +80,11 @@ fn missing_maxdisk_evicts_nothing_in_a_tie() {
 }
 
 #[test]
-fn first_upgraded_node_evicts_by_the_policy_of_the_others() {
+fn first_upgraded_node_evicts_by_the_settings_of_the_others() {
     simulate(|| {
         PREVIOUS_RELEASE_ON.set(vec![2, 3]);
-        for (usual, is_cache) in [("--maxmemory 2mb", false), (CACHE, true)] {
+        let on_disk = &format!("{CACHE} --maxdisk 1gb");
+        for (usual, is_cache) in [("--maxmemory 2mb", false), (CACHE, true), (on_disk, false)] {
             let cluster = &mut start(3, QUORUM, usual);
             restart_with(cluster, 1, CACHE);
             write_pages(cluster, 1);
@@ -226,5 +227,23 @@ fn metadata_leader_alone_with_remove_lost_after_removes_no_member() {
         settle();
         await_problem(cluster, 2, "n1 has remove-lost-after 2");
         await_problem(cluster, 2, "member-down");
+    });
+}
+
+#[test]
+fn leader_whose_own_limit_holds_no_key_hands_over() {
+    simulate(|| {
+        let cluster = &mut start(3, QUORUM, "--maxmemory 200mb");
+        run(cluster, 1, "KV.KEYSPACE CREATE bank: LEVEL linear");
+        for node in 1..=3 {
+            restart_with(cluster, node, "--maxmemory 200");
+            for nth in 0..200 {
+                until("a write succeeds", WITHIN, || {
+                    let reply = try_run(cluster, node, &format!("HSET bank:{nth} {node} 1"));
+                    matches!(reply, Value::Integer(_)).then_some(()).ok_or(format!("{reply:?}"))
+                });
+            }
+            restart_with(cluster, node, "--maxmemory 200mb");
+        }
     });
 }
