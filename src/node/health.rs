@@ -20,9 +20,6 @@ use kvorum_diagnosis::health_report::{
     GroupReport, HealthReport, KeyspaceRejection, RejectionCause, VoterState,
 };
 use kvorum_meta::document::{RingState, TopologyChange};
-use kvorum_resp::decode::decode;
-use kvorum_resp::reply::Protocol;
-use kvorum_resp::value::RespValue;
 use kvorum_ring::database::{Database, name_of};
 use kvorum_ring::topology::Topology;
 use kvorum_storage::log::disk::local_disk;
@@ -33,9 +30,6 @@ use super::common::clock;
 use super::engine::{Engine, WriteError};
 use super::linear::view::GroupView;
 use super::status::MemberStatus;
-
-/// The name of the health report between nodes.
-pub const REPORT_KIND: &[u8] = b"health";
 
 /// A member without a link still runs if its last heartbeat is younger than this.
 const HEARD_WITHIN_MS: u64 = 3_000;
@@ -48,15 +42,6 @@ const RESTORES_MAX: usize = 8;
 
 /// Most unreadable keys that a report names.
 const UNREADABLE_KEYS_MAX: usize = 32;
-
-/// Decodes a member's reply to a request for its report.
-pub fn read_report(bytes: &[u8]) -> Option<(NodeId, HealthReport)> {
-    let (reply, _) = decode(bytes, Protocol::Resp3).ok()??;
-    let [RespValue::Integer(node), RespValue::Bulk(report)] = reply.as_items()? else {
-        return None;
-    };
-    Some((NodeId(u16::try_from(*node).ok()?), HealthReport::decode(report).ok()?))
-}
 
 /// Reads the state of one node. It holds the topology, so that all parts refer to one version.
 pub struct HealthProbe<'a> {

@@ -10,6 +10,7 @@ pub(super) mod expired_events;
 pub(super) mod forwarded_request;
 pub mod function_cache;
 pub(super) mod grace_period;
+pub mod health_reply;
 pub(super) mod held_output;
 pub(super) mod hit_stats;
 pub(crate) mod idle_gate;

@@ -13,7 +13,7 @@ use kvorum_resp::value::RespValue;
 use kvorum_runtime::time::sleep;
 
 use super::DataLimiter;
-use crate::health::{REPORT_KIND, read_report};
+use crate::common::health_reply::{REPORT_KIND, read_report};
 
 /// The question is repeated, since CONFIG SET may change the answer. This is also its timeout.
 const QUERY_INTERVAL: Duration = Duration::from_secs(3);

@@ -1,7 +1,5 @@
 //! KV.DIAGNOSE: collects the members' health reports, and replies with the cluster's
 //! [problems](kvorum_diagnosis).
-//!
-//! Between nodes a report is an array of the member's id and the encoded report.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +15,9 @@ use kvorum_diagnosis::problem::Problem;
 use kvorum_node::Node;
 use kvorum_node::common::Submitted;
 use kvorum_node::common::clock;
+use kvorum_node::common::health_reply::{REPORT_KIND, read_report};
 use kvorum_node::common::reply_queue::ReplyBytes;
-use kvorum_node::health::{HealthProbe, REPORT_KIND, read_report};
+use kvorum_node::health::HealthProbe;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::value::{self, RespValue};
 use kvorum_ring::layout::Layout;

@@ -16,9 +16,9 @@ use kvorum_command::spec::handler::Report;
 use kvorum_metrics::exposition::MetricSet;
 use kvorum_metrics::latency_buckets::BOUNDS_NS;
 use kvorum_node::common::reply_queue::ReplyBytes;
-use kvorum_node::common::{Submitted, clock};
+use kvorum_node::common::{Submitted, clock, health_reply};
 use kvorum_node::topology::failover::{LINKS_REPORT_KIND, TRANSFER_REPORT_KIND};
-use kvorum_node::{backup, health, search};
+use kvorum_node::{backup, search};
 use kvorum_resp::decode::decode;
 use kvorum_resp::reply::{Protocol, Reply};
 use kvorum_resp::value::{self, RespValue};
@@ -85,7 +85,7 @@ pub(crate) fn install(server: &Arc<Server>) {
         if kind == TRANSFER_REPORT_KIND {
             return Box::pin(writer.server.node.topology.clone().answer_transfer_request());
         }
-        if kind == health::REPORT_KIND {
+        if kind == health_reply::REPORT_KIND {
             return Box::pin(kv_diagnose::write_report(writer.server.clone()));
         }
         let at = REPORTS.iter().position(|(_, name, _)| name.as_bytes() == kind);
