@@ -20,7 +20,7 @@ use super::collection::Collection;
 use super::collection::cell::{for_each_cell_dot, register_of};
 use super::collection::leaf::CellUpdate;
 use super::compressed::pack;
-use super::element::{NameTooLong, OwnedName, name_between};
+use super::element::{NameTooLong, OwnedName, name_between, name_beyond_ends};
 use super::entry::{Entry, KeyMeta};
 use super::expiry::ExpiredData;
 use super::fragment::RemovedElements;
@@ -343,7 +343,8 @@ impl EditRun<'_> {
         let list = self.entry.collection_mut(self.kind);
         let is_at_end = index == 0 || index >= list.len();
         let name = match is_at_end {
-            true => list.name_for_push(index == 0, dot)?,
+            true if self.author == AuthorRole::Replica => list.name_for_push(index == 0, dot)?,
+            true => name_beyond_ends(list.name_for_push(index == 0, dot)?, index == 0, dot),
             false => {
                 let neighbours = list.names(index - 1, 2);
                 name_between(Some(&neighbours[0]), Some(&neighbours[1]), dot)?

@@ -126,6 +126,19 @@ pub(super) fn list_name(step: u64, dot: Dot) -> [u8; BASIC_NAME_SIZE] {
     name
 }
 
+/// The name for a push by a fallback replica, which may lack the list's ends. Each push moves an end
+/// by one step and takes one timestamp, so no earlier push has come as far as this one's timestamp.
+/// `next` follows the elements that the fallback replica has.
+pub(super) fn name_beyond_ends(next: OwnedName, first: bool, dot: Dot) -> OwnedName {
+    let distance = dot.hlc.0.min(FIRST_STEP / 2);
+    let name = |step| OwnedName::from(&list_name(step, dot));
+    if first {
+        next.min(name(FIRST_STEP - distance))
+    } else {
+        next.max(name(FIRST_STEP + distance))
+    }
+}
+
 /// The inverse of [`list_name`]; `None` if the name has another form.
 pub(super) fn split_list_name(name: &[u8]) -> Option<(u64, Dot)> {
     let name: &[u8; BASIC_NAME_SIZE] = name.try_into().ok()?;

@@ -76,3 +76,23 @@ fn successor_that_was_catching_up_awaits_its_hints() {
         }
     });
 }
+
+#[test]
+fn pushes_on_a_fallback_land_at_the_ends_of_the_list() {
+    simulate(|| {
+        let cluster = &mut start(5, EVENTUAL, "");
+        run(cluster, 1, "KV.QUORUM W 3 RPUSH list 4 5 6");
+        run(cluster, 1, "KV.QUORUM W 3 LPUSH list 3");
+        for [left, right] in [["2", "7"], ["1 0", "8 9"]] {
+            REPLICAS.into_iter().for_each(|node| cluster.kill(node));
+            settle();
+            run(cluster, 4, &format!("LPUSH list {left}"));
+            run(cluster, 4, &format!("RPUSH list {right}"));
+            REPLICAS.into_iter().for_each(|node| cluster.launch(node));
+            settle();
+            await_hints(cluster, "0");
+        }
+        let expected = (0..10).map(|nth| Value::bulk(nth.to_string())).collect();
+        assert_eq!(run(cluster, 1, "LRANGE list 0 -1"), Value::Array(expected));
+    });
+}
