@@ -493,3 +493,31 @@ fn single_node_names_its_unreadable_keys_and_serves_the_others() {
         }
     });
 }
+
+#[test]
+fn single_node_repairs_the_last_sector_after_a_clean_stop() {
+    simulate(|| {
+        for level in [Level::Eventual, Level::Linear] {
+            let mut data = Data::new(1, level, "");
+            // The second start has to cut the mark that the first stop has written.
+            for _ in 0..2 {
+                run(&data.cluster, 1, "INCR count");
+                assert!(data.cluster.terminate(1).success());
+                let below = if level == Level::Linear { "linear" } else { "log" };
+                let is_begun = |it: &String| {
+                    data.cluster.read_file(1, it).is_some_and(|bytes| !bytes.is_empty())
+                };
+                let segments = data.cluster.segments(1, below).into_iter().filter(is_begun);
+                let newest = segments.max().expect("a log");
+                let mut bytes = data.cluster.read_file(1, &newest).expect("a segment");
+                bytes.iter_mut().rev().take(512).for_each(|byte| *byte = 0);
+                data.cluster.write_file(1, &newest, &bytes);
+                data.cluster.restart(1);
+                data.assert_readable();
+            }
+            assert_eq!(run(&data.cluster, 1, "GET count"), Value::bulk("2"));
+            settle();
+            assert!(data.scrub().contains("damaged files: 0"));
+        }
+    });
+}

@@ -116,10 +116,11 @@ impl Log {
             remove_if_exists(&**self.disk(), &dir.join(key_file_name(segment.number)))?;
             if keep == 0 {
                 remove_if_exists(&**self.disk(), &dir.join(parity_file_name(segment.number)))?;
-            }
-            match keep {
-                0 => self.remove(0, segment.number)?,
-                _ => self.truncate(0, segment.number, keep)?,
+                self.remove(0, segment.number)?;
+            } else {
+                // Parity is optional, and a full disk may refuse its writes.
+                let _ = self.uncover(0, segment, keep);
+                self.truncate(0, segment.number, keep)?;
             }
         }
         self.disk().sync_dir(&dir)

@@ -6,11 +6,12 @@
 //! ```text
 //! DIR/lane-00/0000000001.par    beside its segment
 //!
-//!  covered u32 │ size u32 │ window │ window │ …     little-endian
+//!  covered u32 │ size u32 │ { checksums │ window } …     little-endian
 //!
-//!  covered   how many bytes of the segment it is made of
-//!  size      of a window: 128 KiB, or less for a segment below 4 MiB
-//!  window    the XOR of 32 consecutive parts of the segment of that size; the last may be shorter
+//!  covered     how many bytes of the segment it is made of
+//!  size        of a window: 128 KiB, or less for a segment below 4 MiB
+//!  window      the XOR of a group: 32 consecutive parts of that size; the last may be shorter
+//!  checksums   a CRC-32 for each 4 KiB block of the group, once all of that block is covered
 //! ```
 //!
 //! Invariant: a repair is written only if all frames then pass their checksums. So a parity file that
@@ -19,16 +20,16 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::disk::{Disk, DiskFile, FileMode, if_exists, remove_if_exists};
 use super::scan::{FrameScanner, LaneIdentity, ScanItem};
 use super::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name, segment_number};
-use super::{Log, LogLayout};
+use super::{Log, LogLayout, SegmentInfo};
 
 const HEAD_SIZE: u64 = 8;
 const BLOCK_SIZE: u64 = 4 << 10;
+const CHECKSUM_SIZE: u64 = 4;
 const WINDOW_SIZE_MAX: u64 = 128 << 10;
 const PARTS_PER_WINDOW: u64 = 32;
 
@@ -86,10 +87,30 @@ impl ParityHead {
         PARTS_PER_WINDOW * self.window
     }
 
+    const fn checksums_size(self) -> u64 {
+        self.group_size() / BLOCK_SIZE * CHECKSUM_SIZE
+    }
+
+    /// Where the checksums and the window for a segment's byte begin.
+    const fn group_offset(self, offset: u64) -> u64 {
+        HEAD_SIZE + offset / self.group_size() * (self.checksums_size() + self.window)
+    }
+
+    /// Where the checksum of the block with a segment's byte is.
+    const fn checksum_offset(self, offset: u64) -> u64 {
+        self.group_offset(offset) + offset % self.group_size() / BLOCK_SIZE * CHECKSUM_SIZE
+    }
+
     /// Where the parity of a segment's byte is.
     const fn parity_offset(self, offset: u64) -> u64 {
-        HEAD_SIZE + offset / self.group_size() * self.window + offset % self.window
+        self.group_offset(offset) + self.checksums_size() + offset % self.window
     }
+}
+
+/// The encoded checksums of the whole blocks in `bytes`.
+fn checksums_of(bytes: &[u8]) -> impl Iterator<Item = u8> {
+    let (blocks, _) = bytes.as_chunks::<{ BLOCK_SIZE as usize }>();
+    blocks.iter().flat_map(|block| crc32fast::hash(block).to_le_bytes())
 }
 
 /// Those beyond the end of the file are zeros.
@@ -127,39 +148,45 @@ impl ParityWriter {
         if end > from {
             let read =
                 |offset, part: &mut [u8]| log.read_range(lane, next.number, offset, part).map(drop);
-            self.add_bytes(&*parity, head, end, &read)?;
+            self.move_end(&*parity, head, end, &read)?;
         }
         self.reached.1 = end;
         Ok(end < next.len || segments.last() != Some(next))
     }
 
-    /// Adds the bytes of a segment up to `end`, which share a window.
-    fn add_bytes(
+    /// Makes the parity cover a segment up to `end`. The bytes that it gains or loses share a window.
+    fn move_end(
         &mut self,
         parity: &dyn DiskFile,
         head: ParityHead,
         end: u64,
         read: &dyn Fn(u64, &mut [u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (skipped, len) = (head.covered % head.window, end - head.covered);
+        let (from, to) = (head.covered.min(end), head.covered.max(end));
+        // A block's checksum also needs its bytes from before.
+        let first = from - from % BLOCK_SIZE;
+        let (skipped, len) = (first % head.window, to - first);
         let touched =
             if skipped + len <= head.window { skipped..skipped + len } else { 0..head.window };
         let (start, size) = (
-            head.parity_offset(head.covered - skipped) + touched.start,
+            head.parity_offset(first - skipped) + touched.start,
             (touched.end - touched.start) as usize,
         );
         self.buffer.resize(self.buffer.len().max(2 * size), 0);
         let (window, part) = self.buffer.split_at_mut(size);
         let stored = parity.read_at(start, window)?;
         window[stored..].fill(0);
-        let mut offset = head.covered;
-        while offset < end {
-            let next = end.min((offset + 1).next_multiple_of(head.window));
+        let (mut offset, mut checksums) = (first, Vec::new());
+        while offset < to {
+            let next = to.min((offset + 1).next_multiple_of(head.window));
             let part = &mut part[..(next - offset) as usize];
             read(offset, part)?;
+            checksums.extend(checksums_of(part));
+            part[..from.saturating_sub(offset) as usize].fill(0);
             xor(&mut window[(offset % head.window - touched.start) as usize..], part);
             offset = next;
         }
+        parity.write_at(head.checksum_offset(first), &checksums)?;
         parity.write_at(start, window)?;
         ParityHead { covered: end, ..head }.write(parity)
     }
@@ -228,13 +255,18 @@ impl Log {
                 let end = head.covered.min(offset + head.group_size());
                 let mut window = vec![0; head.window as usize];
                 parity.read_uncached(head.parity_offset(offset), &mut window)?;
-                let (mut bytes, mut is_whole) = (Vec::new(), true);
+                let checksums_size = (end - offset) / BLOCK_SIZE * CHECKSUM_SIZE;
+                let mut stored = vec![0; checksums_size as usize];
+                parity.read_uncached(head.checksum_offset(offset), &mut stored)?;
+                let (mut bytes, mut checksums, mut is_whole) = (Vec::new(), Vec::new(), true);
                 for start in (offset..end).step_by(head.window as usize) {
                     bytes.resize(head.window.min(end - start) as usize, 0);
                     is_whole &= self.read_uncached(lane, number, start, &mut bytes)? == bytes.len();
                     xor(&mut window, &bytes);
+                    checksums.extend(checksums_of(&bytes));
                 }
-                let is_intact = is_whole && window.iter().all(|&byte| byte == 0);
+                let is_intact =
+                    is_whole && checksums == stored && window.iter().all(|&byte| byte == 0);
                 if is_intact { ParityCheck::Intact(end) } else { ParityCheck::Damaged }
             }
             None if parity.as_ref().is_some_and(|it| it.len().is_ok_and(|len| len > 0)) => {
@@ -252,13 +284,31 @@ impl Log {
     }
 
     /// Extends the parity of the newest segments over what [`Log::close`] has appended. It is optional,
-    /// so a failure is ignored. A group's log is left out, because its next load truncates that.
+    /// so a failure is ignored.
     pub fn cover_end(&self) {
-        for lane in (0..self.lanes()).filter(|_| !self.has_entries()) {
+        for lane in 0..self.lanes() {
             let newest = self.begun_segments(lane).last().map_or(0, |it| it.number);
             let mut writer = ParityWriter { reached: (newest, 0), buffer: Vec::new() };
             while writer.step(self, lane).unwrap_or(false) {}
         }
+    }
+
+    /// Takes the bytes from `len` on out of the parity of a segment that is about to be truncated.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub(crate) fn uncover(&self, lane: usize, segment: SegmentInfo, len: u64) -> io::Result<()> {
+        let path = self.parity_path(lane, segment.number);
+        let Some(parity) = if_exists(self.disk().open(&path))? else { return Ok(()) };
+        let read =
+            |offset, part: &mut [u8]| self.read_range(lane, segment.number, offset, part).map(drop);
+        while let Some(head) = ParityHead::read(&*parity)?
+            && (len + 1..=segment.len).contains(&head.covered)
+        {
+            let group_start = (head.covered - 1) / head.group_size() * head.group_size();
+            ParityWriter::default().move_end(&*parity, head, len.max(group_start), &read)?;
+        }
+        Ok(())
     }
 
     /// Repairs a segment if its parity file allows that, and returns whether it has. The log may be in
@@ -300,16 +350,22 @@ struct SegmentRepair<'a> {
 impl SegmentRepair<'_> {
     /// Returns whether it has changed the segment.
     fn run(mut self) -> io::Result<bool> {
-        if self.head.covered > self.segment.len()? {
+        if self.head.covered > self.segment.len()? || !self.has_damage()? {
             return Ok(false);
         }
-        while let Some(damage) = self.first_damage()? {
-            if !self.repair(&damage)? {
+        let last = self.head.covered - self.head.covered % BLOCK_SIZE;
+        for offset in (0..last).step_by(BLOCK_SIZE as usize) {
+            self.repair_block(offset)?;
+        }
+        // The last block has no checksum until it is whole.
+        if self.has_damage()? {
+            self.blocks.insert(last, self.rebuild(last)?);
+            if self.has_damage()? {
                 return Ok(false);
             }
         }
         self.blocks.iter().try_for_each(|(&offset, block)| self.segment.write_at(offset, block))?;
-        if self.blocks.is_empty() { Ok(false) } else { self.segment.sync().map(|()| true) }
+        self.segment.sync().map(|()| true)
     }
 
     /// Reads the segment with the rebuilt blocks.
@@ -326,28 +382,26 @@ impl SegmentRepair<'_> {
         Ok(read)
     }
 
-    /// The first covered bytes that are neither the header nor a frame.
-    fn first_damage(&self) -> io::Result<Option<Range<u64>>> {
+    /// Whether some covered bytes are neither the header nor a frame.
+    fn has_damage(&self) -> io::Result<bool> {
         let mut header = [0; SEGMENT_HEADER_SIZE];
         self.read(0, &mut header)?;
         if SegmentHeader::decode(&header).is_err() {
-            return Ok(Some(0..SEGMENT_HEADER_SIZE as u64));
+            return Ok(true);
         }
         let read = |offset, buffer: &mut [u8]| self.read(offset, buffer);
         let mut scan = FrameScanner::new(self.home, self.segment.len()?, read);
         loop {
             match scan.next(|_| true)? {
-                ScanItem::End => return Ok(None),
-                ScanItem::Corrupt { range, .. } => {
-                    return Ok((range.start < self.head.covered).then_some(range));
-                }
+                ScanItem::End => return Ok(false),
+                ScanItem::Corrupt { range, .. } => return Ok(range.start < self.head.covered),
                 ScanItem::Frame { .. } => {}
             }
         }
     }
 
-    /// The block at `offset` as the parity and the other blocks give it, if it is not that now.
-    fn rebuild(&self, offset: u64) -> io::Result<Option<Vec<u8>>> {
+    /// The block at `offset` as the parity and the other blocks give it.
+    fn rebuild(&self, offset: u64) -> io::Result<Vec<u8>> {
         let len_at = |offset: u64| BLOCK_SIZE.min(self.head.covered - offset);
         let mut block = read_padded(self.parity, self.head.parity_offset(offset), BLOCK_SIZE)?;
         let (window, group) = (self.head.window, self.head.group_size());
@@ -357,29 +411,18 @@ impl SegmentRepair<'_> {
             xor(&mut block, &read_padded(self.segment, other, len_at(other))?);
         }
         block.truncate(len_at(offset) as usize);
-        Ok((block != read_padded(self.segment, offset, len_at(offset))?).then_some(block))
+        Ok(block)
     }
 
-    /// Rebuilds blocks of `damage` that differ from their parity. Intact ones that share it differ
-    /// too, so it tries those within each window's length, and each alone. Returns whether the first
-    /// damage is a later one then.
-    fn repair(&mut self, damage: &Range<u64>) -> io::Result<bool> {
-        let (first, mut rebuilt) = (damage.start - damage.start % BLOCK_SIZE, Vec::new());
-        for offset in (first..damage.end.min(self.head.covered)).step_by(BLOCK_SIZE as usize) {
-            rebuilt.extend(self.rebuild(offset)?.map(|block| (offset, block)));
+    /// Rebuilds a whole block that fails its checksum, if the result passes that.
+    fn repair_block(&mut self, offset: u64) -> io::Result<()> {
+        let stored = read_padded(self.parity, self.head.checksum_offset(offset), CHECKSUM_SIZE)?;
+        let is_intact = |block: &[u8]| checksums_of(block).eq(stored.iter().copied());
+        if !is_intact(&read_padded(self.segment, offset, BLOCK_SIZE)?) {
+            let rebuilt = Some(self.rebuild(offset)?).filter(|block| is_intact(block));
+            self.blocks.extend(rebuilt.map(|block| (offset, block)));
         }
-        let (before, window) = (self.blocks.clone(), self.head.window);
-        let adjacent = rebuilt.iter().enumerate().map(|(nth, (first, _))| {
-            &rebuilt[nth..rebuilt.partition_point(|(offset, _)| *offset < first + window)]
-        });
-        for attempt in adjacent.chain(rebuilt.chunks(1)) {
-            self.blocks.extend(attempt.iter().cloned());
-            if self.first_damage()?.is_none_or(|next| next.start > damage.start) {
-                return Ok(true);
-            }
-            self.blocks.clone_from(&before);
-        }
-        Ok(false)
+        Ok(())
     }
 }
 
@@ -389,6 +432,7 @@ mod tests {
     use kvorum_base::id::VnodeId;
     use kvorum_base::time::Hlc;
 
+    use std::ops::Range;
     use std::sync::Arc;
 
     use crate::log::Options;
@@ -403,10 +447,7 @@ mod tests {
     /// A segment of five megabytes, whose parity was written in pieces of all sizes.
     fn write_segment(random: &mut fastrand::Rng) -> SimDisk {
         let (disk, mut parity) = (SimDisk::default(), ParityWriter::default());
-        let options = Options { segment_size: 8 << 20, fsync: FsyncPolicy::No };
-        let log = Log::open(Arc::new(disk.clone()), "/log".into(), LAYOUT, options).unwrap();
-        log.set_segment_size(0, options.segment_size);
-        log.start(Hlc::ZERO).unwrap();
+        let log = start_log(&disk);
         while log.lane_bytes(0) < 5 << 20 {
             let bits = random.u8(4..19);
             let mut payload = vec![0; random.usize(1..1 << bits)];
@@ -452,11 +493,52 @@ mod tests {
         ]));
     }
 
+    fn start_log(disk: &SimDisk) -> Arc<Log> {
+        let options = Options { segment_size: 8 << 20, fsync: FsyncPolicy::No };
+        let log = Log::open(Arc::new(disk.clone()), "/log".into(), LAYOUT, options).unwrap();
+        log.set_segment_size(0, options.segment_size);
+        log.start(Hlc::ZERO).unwrap();
+        log
+    }
+
+    #[test]
+    fn several_bad_spots_of_one_value_are_rebuilt() {
+        let (disk, path, mut value) = (SimDisk::default(), Path::new(SEGMENT), vec![0; 6 << 20]);
+        fastrand::Rng::with_seed(1).fill(&mut value);
+        let log = start_log(&disk);
+        log.append(VnodeId(1), FrameKind::State, |out| out.extend_from_slice(&value));
+        log.close().unwrap();
+        log.cover_end();
+        let intact = disk.bytes(path).unwrap();
+        let mut bytes = intact.clone();
+        for at in [300_000, 2_000_000, 300_000 + (4 << 20), intact.len() - 1] {
+            bytes[at] ^= 1;
+        }
+        disk.set_bytes(path, &bytes);
+        assert_eq!(repair_log(&disk, Path::new("/log"), LAYOUT).unwrap().len(), 1);
+        assert!(disk.bytes(path).unwrap() == intact);
+    }
+
+    #[test]
+    fn parity_of_a_truncated_segment_stays_valid() {
+        let mut random = fastrand::Rng::with_seed(2);
+        let disk = write_segment(&mut random);
+        let options = Options { segment_size: 8 << 20, fsync: FsyncPolicy::No };
+        let log = Log::open(Arc::new(disk), "/log".into(), LAYOUT, options).unwrap();
+        for len in [(5 << 20) - 1, (4 << 20) - 5_000, 8_192, 100] {
+            log.uncover(0, log.segments(0)[0], len).unwrap();
+            log.truncate(0, 1, len).unwrap();
+            let mut verified = 0;
+            while let ParityCheck::Intact(end) = log.verify_parity((0, 1), verified).unwrap() {
+                verified = end;
+            }
+            assert_eq!(verified, len);
+        }
+    }
+
     #[test]
     fn parity_that_grows_while_it_is_verified_is_not_damaged() {
-        let options = Options { segment_size: 8 << 20, fsync: FsyncPolicy::No };
-        let log = Log::open(Arc::new(SimDisk::default()), "/log".into(), LAYOUT, options).unwrap();
-        log.start(Hlc::ZERO).unwrap();
+        let log = start_log(&SimDisk::default());
         let grow = |byte: u8| {
             log.append(VnodeId(1), FrameKind::State, |out| out.extend_from_slice(&[byte; 9_000]));
             log.sync().unwrap();
@@ -473,18 +555,19 @@ mod tests {
         let (disk, path) = (SimDisk::default(), Path::new("/file"));
         let file = disk.create(path).unwrap();
         let head = ParityHead::new(64 << 20);
-        let add = |covered: u64, bytes: &[u8]| {
-            let read = |_, part: &mut [u8]| {
-                part.copy_from_slice(bytes);
-                Ok(())
-            };
-            let (head, end) = (ParityHead { covered, ..head }, covered + bytes.len() as u64);
-            ParityWriter::default().add_bytes(&*file, head, end, &read).unwrap();
+        let mut segment = vec![0; head.window as usize + 2];
+        segment[..3].copy_from_slice(&[1, 2, 4]);
+        segment[head.window as usize + 1] = 3;
+        let read = |offset: u64, part: &mut [u8]| {
+            part.copy_from_slice(&segment[offset as usize..][..part.len()]);
+            Ok(())
         };
-        add(0, &[1, 2, 4]);
-        add(head.window + 1, &[3]);
-        assert_eq!(disk.bytes(path).unwrap(), [2, 0, 2, 0, 0, 0, 2, 0, 1, 1, 4]);
-        assert_eq!([(4 << 20) - 1, 4 << 20].map(|it| head.parity_offset(it)), [131_079, 131_080]);
+        ParityWriter::default().move_end(&*file, head, segment.len() as u64, &read).unwrap();
+        let bytes = disk.bytes(path).unwrap();
+        assert_eq!(bytes[..8], [2, 0, 2, 0, 0, 0, 2, 0]);
+        assert_eq!(bytes[12..16], 0xc71c_0011_u32.to_le_bytes(), "a block of zeros");
+        assert_eq!((&bytes[4_104..4_108], bytes.len()), (&[1, 1, 4, 0][..], 135_176));
+        assert_eq!([(4 << 20) - 1, 4 << 20].map(|it| head.parity_offset(it)), [135_175, 139_272]);
         assert_eq!([1, 1 << 20].map(|size| ParityHead::new(size).window), [4 << 10, 32 << 10]);
     }
 }
