@@ -25,6 +25,12 @@ use super::document::{RingState, TopologyChange, TopologyDocument};
 /// More versions than a lost majority can have committed.
 pub(super) const EPOCH_JUMP: u64 = 1_000_000;
 
+/// The first number of the era that a term or a version is in. An era has [`EPOCH_JUMP`] numbers.
+/// A group that may have lost commits continues in a later one, so that its versions prevail.
+pub(super) const fn era_start(number: u64) -> u64 {
+    number - number % EPOCH_JUMP
+}
+
 /// The cluster without its lost members.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AbandonOutcome {

@@ -13,7 +13,8 @@
 //!
 //! An amnesiac member does not vote until it has recovered ([`super::amnesia`]). If the newest
 //! version was committed only on disks that are lost, but other members route by it, the next
-//! version is built on their topology.
+//! version is built on their topology. If a member that may have later commits was given up, the
+//! term moves to a new [era](era_start), and so do the next topology and the next users.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -32,7 +33,7 @@ use kvorum_ring::keyspaces::KeyspaceError;
 use kvorum_ring::member::Member;
 use kvorum_ring::topology::{Epoch, MigrationStage, Topology};
 
-use super::abandon::EPOCH_JUMP;
+use super::abandon::{EPOCH_JUMP, era_start};
 use super::amnesia::{AmnesiaGuard, GroupView, RecoveryStatus};
 use super::contract_change::ContractReport;
 use super::document::{RingState, TopologyChange, TopologyDocument};
@@ -582,9 +583,20 @@ impl MetaGroup {
             // restored from.
             self.raft.replace_log(PersistentState::initial(&self.base_document()).log, now);
         }
+        let is_member = |node: &NodeId| self.topology.member(*node).is_some();
+        if self.leader().is_none() && self.declared_dead.iter().any(is_member) {
+            let highest = self.raft.term().0.max(self.topology.epoch().0).max(self.users.version);
+            self.learn_term(self.me, Term(era_start(highest) + EPOCH_JUMP), now, out);
+        }
         self.amnesia.mark_recovered();
         self.drive_raft(now, out, |raft, now, effects| raft.abstain(now, effects));
         out.must_persist = true;
+    }
+
+    /// `document` with an epoch that is not before the era of the term.
+    fn in_era(&self, document: TopologyDocument) -> TopologyDocument {
+        let behind = era_start(self.raft.term().0).saturating_sub(document.epoch().0);
+        TopologyDocument { topology: document.topology.skip_epochs(behind), ..document }
     }
 
     fn has_newest_document(&self) -> bool {
@@ -761,45 +773,41 @@ impl MetaGroup {
             let next = next.map_err(|why| why.to_string())?;
             next.check_feasible(&self.reports).map_err(|why| why.to_string())
         };
+        let base = || self.in_era(self.base_document());
         let next = match request {
             _ if !self.is_leader() => Err(NO_LEADER.to_owned()),
             _ if !self.can_propose() => Err(BUSY.to_owned()),
             MetaRequest::Commit(ops) => {
-                let document = self.base_document();
+                let document = base();
                 self.layout.plan(&document, ops).map_err(|why| why.to_string()).and_then(|change| {
                     let next = document.next_version(Some(change), document.placements());
                     next.map_err(|why| why.to_string())
                 })
             }
             MetaRequest::Abort => {
-                self.base_document().aborted().ok_or_else(|| "no change is in progress".to_owned())
+                base().aborted().ok_or_else(|| "no change is in progress".to_owned())
             }
-            MetaRequest::Prefer(node) => self.base_document().preferring(*node),
+            MetaRequest::Prefer(node) => base().preferring(*node),
             MetaRequest::Create(prefix, contract, layout) => {
-                possible(self.base_document().with_keyspace(prefix, *contract, *layout))
+                possible(base().with_keyspace(prefix, *contract, *layout))
             }
-            MetaRequest::CreateInRegions(prefix, contract, layout, options) => possible(
-                self.base_document().with_keyspace_in(prefix, *contract, Some(*layout), options),
-            ),
+            MetaRequest::CreateInRegions(prefix, contract, layout, options) => {
+                possible(base().with_keyspace_in(prefix, *contract, Some(*layout), options))
+            }
             MetaRequest::AddPrefix(prefix, primary) => {
-                possible(self.base_document().with_further_prefix(prefix, primary))
+                possible(base().with_further_prefix(prefix, primary))
             }
-            MetaRequest::Drop(prefix) => possible(self.base_document().without_keyspace(prefix)),
-            MetaRequest::SetPolicy(prefix, policy) => {
-                possible(self.base_document().with_policy(prefix, *policy))
-            }
+            MetaRequest::Drop(prefix) => possible(base().without_keyspace(prefix)),
+            MetaRequest::SetPolicy(prefix, policy) => possible(base().with_policy(prefix, *policy)),
             MetaRequest::SetContract(prefix, contract) => {
-                possible(self.base_document().with_keyspace_contract(prefix, *contract))
+                possible(base().with_keyspace_contract(prefix, *contract))
             }
             MetaRequest::SetUsers(users) if users.version == self.users.version + 1 => {
-                return self.propose(LogPayload::encode(None, users), Some(requester), now, out);
+                return self.propose(self.users_payload(users, None), Some(requester), now, out);
             }
             MetaRequest::ChangeUsers(delta) => match self.users_after(delta) {
                 Some(users) => {
-                    let payload = match self.logged_users_version == Some(self.users.version) {
-                        true => LogPayload::encode_delta(delta),
-                        false => LogPayload::encode(None, &users),
-                    };
+                    let payload = self.users_payload(&users, Some(delta));
                     return self.propose(payload, Some(requester), now, out);
                 }
                 None => Err(USERS_CHANGED.to_owned()),
@@ -811,6 +819,15 @@ impl MetaGroup {
                 self.propose(self.layout.align(next).to_bytes().into(), Some(requester), now, out);
             }
             Err(why) => self.respond(requester, Err(why), out),
+        }
+    }
+
+    /// The entry for the successor of the newest users, to which `delta` leads.
+    fn users_payload(&self, users: &UserDocument, delta: Option<&UserDelta>) -> Bytes {
+        let era = era_start(self.raft.term().0);
+        match delta.filter(|_| self.logged_users_version == Some(self.users.version)) {
+            Some(delta) if users.version >= era => LogPayload::encode_delta(delta),
+            _ => LogPayload::encode(None, &users.with_version(users.version.max(era))),
         }
     }
 
@@ -893,7 +910,7 @@ impl MetaGroup {
             (&config.voters, &config.learners, config.is_joint()) == (&wanted, &learners, false);
         if let Some(next) = next.filter(|next| next.change.is_some() || is_settled && is_final) {
             self.next_step_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
-            return self.propose(next.to_bytes().into(), None, now, out);
+            return self.propose(self.in_era(next).to_bytes().into(), None, now, out);
         }
         if !is_settled {
             // Rejected while another configuration change runs; the next heartbeat retries.

@@ -45,8 +45,6 @@ pub(crate) enum PeerMismatch {
     Settings,
     /// See [`KeyspaceSummary::conflict`].
     Keyspaces,
-    /// Each has committed another topology of the same epoch, as around a give-up.
-    Topology,
     /// See [`super::history_check`].
     History,
     /// It runs a release before the previous one, or that one after the upgrade has ended.
@@ -59,7 +57,6 @@ impl PeerMismatch {
         match self {
             PeerMismatch::Settings => "was started with other settings than",
             PeerMismatch::Keyspaces => "has keyspaces that are unrelated to those of",
-            PeerMismatch::Topology => "has committed another change of the cluster than",
             PeerMismatch::History => "has a data directory that shares no history with",
             PeerMismatch::Release => "runs a release that is too new for",
         }
@@ -261,18 +258,6 @@ impl Cluster {
         let (mismatch, conflict) = match conflict {
             _ if is_foreign => (PeerMismatch::History, Some(describe_foreign(me, node))),
             Some(_) => (PeerMismatch::Keyspaces, conflict),
-            None if placement_differs
-                && handshake.epoch == topology.epoch()
-                && handshake.epoch > Epoch(1) =>
-            {
-                let why = format!(
-                    "{} and {} have each committed another change of the cluster; let the side with \
-                     most nodes prevail, by creating any keyspace there, and the data is merged",
-                    me.min(node),
-                    me.max(node)
-                );
-                (PeerMismatch::Topology, Some(why))
-            }
             None => (PeerMismatch::Settings, None),
         };
         let difference = conflict.or(difference).or_else(|| match seeds {
@@ -403,8 +388,8 @@ impl Cluster {
             let has_cause = |config: &_| matches!(config, PeerConfig::Differs(it) if it == cause);
             !self.peers_matching(has_cause).is_empty()
         };
-        let causes = [PeerMismatch::History, PeerMismatch::Keyspaces, PeerMismatch::Topology];
-        causes.into_iter().find(is_found).unwrap_or(PeerMismatch::Settings)
+        let found = [PeerMismatch::History, PeerMismatch::Keyspaces].into_iter().find(is_found);
+        found.unwrap_or(PeerMismatch::Settings)
     }
 
     /// Whether this node accepts a second secret.

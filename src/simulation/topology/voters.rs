@@ -377,3 +377,57 @@ fn change_requested_just_after_the_leader_died_can_be_retried() {
         assert!(status.success(), "{output}");
     });
 }
+
+/// Creates a keyspace and a user of this name, and waits until `nodes` have both.
+fn create_keyspace_and_user(cluster: &Cluster, nodes: [usize; 2], name: &str) {
+    until("the keyspace and the user are created", WITHIN, || {
+        for words in
+            [format!("KV.KEYSPACE CREATE {name} LEVEL quorum"), format!("ACL SETUSER {name}")]
+        {
+            if find_in_lists(cluster, nodes[0], name).is_err() {
+                cluster.client(nodes[0]).run(&words).expect("an answer");
+            }
+        }
+        nodes.into_iter().try_for_each(|node| find_in_lists(cluster, node, name))
+    });
+}
+
+fn find_in_lists(cluster: &Cluster, node: usize, name: &str) -> Result<(), String> {
+    ["KV.KEYSPACE LIST", "ACL USERS"].into_iter().try_for_each(|words| {
+        let list = Client::connect(cluster.address(node)).and_then(|mut client| client.run(words));
+        let list = format!("n{node}: {}", list.map_err(|why| why.to_string())?.text());
+        if list.contains(name) { Ok(()) } else { Err(list) }
+    })
+}
+
+#[test]
+fn member_that_was_given_up_undoes_no_later_change() {
+    simulate(|| {
+        // Only n1 keeps these: none is lost unless the others have made changes of their own.
+        for (earlier, later) in [(1, Some("later:")), (3, Some("later:")), (1, None)] {
+            let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).args("--vnodes 16"));
+            await_group(cluster, 3);
+            cluster.kill(3);
+            for nth in 0..earlier {
+                create_keyspace_and_user(cluster, [1, 2], &format!("earlier{nth}:"));
+            }
+            [1, 2].into_iter().for_each(|node| cluster.kill(node));
+            cluster.wipe(2);
+            [2, 3].into_iter().for_each(|node| cluster.launch(node));
+            until("n2 and n3 elect a leader", WITHIN, || {
+                cluster.tool(2, &["give-up", "n1"]);
+                let lines = status(cluster, 2)?;
+                let is_led = lines.iter().any(|line| line == "leader n2" || line == "leader n3");
+                if is_led { Ok(()) } else { Err(format!("{lines:?}")) }
+            });
+            later.inspect(|name| create_keyspace_and_user(cluster, [2, 3], name));
+            cluster.launch(1);
+            cluster.await_all();
+            await_group(cluster, 3);
+            for node in 1..=3 {
+                let name = later.unwrap_or("earlier0:");
+                until("all nodes agree", WITHIN, || find_in_lists(cluster, node, name));
+            }
+        }
+    });
+}
