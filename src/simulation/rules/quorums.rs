@@ -7,10 +7,11 @@ use crate::simulation::seeds::simulate;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
 use crate::support::filler::noise;
+use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, QUORUM, ROUND_TRIP, assert_never_wrong, await_equal, drop_backlogs, fill_vnodes,
-    random_text, run, run_each, settle, slow_down_links, start, try_run,
+    EVENTUAL, QUORUM, ROUND_TRIP, WITHIN, assert_never_wrong, await_equal, drop_backlogs,
+    fill_vnodes, random_text, run, run_each, settle, slow_down_links, start, try_run,
 };
 
 #[test]
@@ -328,5 +329,32 @@ fn exec_after_a_watch_that_has_failed_is_aborted() {
             assert_eq!(exec(&mut client) == Value::Array(vec![Value::ok()]), watches_again);
             assert_eq!(exec(&mut client), Value::Array(vec![Value::ok()]));
         }
+    });
+}
+
+#[test]
+fn no_node_calls_a_replaced_function_at_quorum() {
+    simulate(|| {
+        let cluster = &start(4, QUORUM, "");
+        let mut number = 0;
+        let mut replace_and_call = || {
+            number += 1;
+            let code = format!("redis.register_function('f', function() return {number} end)");
+            let load = ["FUNCTION", "LOAD", "REPLACE", &format!("#!lua name=lib\n{code}")];
+            until("the library is replaced", WITHIN, || match cluster.client(1).call(&load) {
+                Ok(Value::Bulk(_)) => Ok(()),
+                other => Err(format!("{other:?}")),
+            });
+            for node in [2, 3, 4] {
+                let reply = try_run(cluster, node, "FCALL f 1 key");
+                let is_current = reply == Value::Integer(number);
+                assert!(is_current || reply.error_code().is_some(), "n{node}: {reply:?}");
+            }
+        };
+        (0..3).for_each(|_| replace_and_call());
+        cluster.partition(&[1], &[2]);
+        (0..3).for_each(|_| replace_and_call());
+        settle();
+        (0..3).for_each(|_| replace_and_call());
     });
 }

@@ -70,7 +70,12 @@ impl Scripting {
     pub fn has_fresh_libraries(&self, batch: &Batch) -> bool {
         // Only the shard that holds them could reject a call of an outdated one.
         let is_sharded = self.cluster.is_default_linear() && !self.cluster.routes.is_together();
-        !is_sharded && self.libraries.is_fresh(self.libraries_as_of(batch))
+        let version = self.libraries_as_of(batch);
+        // At level `quorum`, a copy from other nodes is good only for the call that has read it.
+        let is_outdated = matches!(version, LibraryVersion::Remote(..))
+            && !self.cluster.is_default_linear()
+            && self.cluster.quorum().is_strict();
+        !is_sharded && !is_outdated && self.libraries.is_fresh(version)
     }
 
     /// The quorum for a change of the libraries: all eligible replicas must store it before the
