@@ -104,6 +104,11 @@ impl HandoffService {
         self.machine.lock().hints_for(node)
     }
 
+    /// Whether any hint was stored at the last count.
+    pub(crate) fn has_hints(&self) -> bool {
+        self.metrics.hints_keys.value() > 0
+    }
+
     /// Handles the loss of the link to `peer`.
     pub(crate) fn on_hint_link_lost(&self, peer: MemberIndex) {
         let (node, now) = (self.cluster.routes.node(peer), self.now());
@@ -135,7 +140,7 @@ impl HandoffService {
                 epoch = self.cluster.topology().epoch();
                 self.count_hints();
             }
-            if self.metrics.hints_keys.value() == 0 {
+            if !self.has_hints() {
                 sleep(COUNT_EVERY).await;
                 self.engine.idle.wait().await;
                 continue;
@@ -149,11 +154,10 @@ impl HandoffService {
     }
 
     /// Updates the state machine with the stored hints and the reachable peers.
-    fn count_hints(&self) {
+    pub(crate) fn count_hints(&self) {
         let (me, now) = (self.cluster.routes.me(), self.now());
         let mut machine = self.machine.lock();
-        let may_have_hints =
-            self.cluster.peers().next().is_some() || self.metrics.hints_keys.value() > 0;
+        let may_have_hints = self.cluster.peers().next().is_some() || self.has_hints();
         for vnode in self.cluster.vnodes().take_while(|_| may_have_hints) {
             if self.cluster.routes.receives_writes(vnode, me) {
                 // The vnode may have contained hints until now.

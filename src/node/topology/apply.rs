@@ -311,7 +311,7 @@ impl TopologyService {
 
     /// Persists the removal in the data directory. Must run on the runtime.
     pub(crate) fn persist_removal(&self, epoch: Epoch) {
-        let (state, is_drained) = (&self.engine.node_state, !self.has_unacknowledged_data());
+        let (state, is_drained) = (&self.engine.node_state, !self.has_data_for_peers());
         // This writes to disk, so move the runtime's other tasks to another thread.
         let persisted = block_in_place(|| state.record_decommission(epoch, is_drained));
         if let Err(why) = persisted {

@@ -477,8 +477,13 @@ impl TopologyService {
         group.on_layout(self.cluster.layout_facts());
         group.on_unreachable(unreachable.poll(self, now));
         group.on_absent(self.absent_members());
+        // The report must count the keys that the reported epoch has turned into hints.
+        let fenced = self.cluster.fenced();
+        if fenced > group.applied_epoch() {
+            self.repair.hints.count_hints();
+        }
         let is_busy = self.poll_decommission(group.document());
-        group.on_pending_sync(is_busy || self.has_unacknowledged_data());
+        group.on_pending_sync(is_busy || self.has_data_for_peers());
         group.on_moving_groups(self.linear.has_moving_groups(group.document()));
         group.on_contracts(self.poll_contract_change());
         for (vnode, from, epoch) in self.cluster.transferred_vnodes() {
@@ -501,7 +506,6 @@ impl TopologyService {
         if let Some(op) = self.auto_remove_op(group, unreachable, now) {
             group.submit(NO_WAITER_ID, MetaRequest::Commit(vec![op]), now, out);
         }
-        let fenced = self.cluster.fenced();
         if fenced > group.applied_epoch() {
             group.on_applied(fenced, now, out);
         }
@@ -562,12 +566,11 @@ impl TopologyService {
         leaving.is_some() && !is_drained
     }
 
-    /// Whether this node has hints or replicated writes that a peer has not acknowledged.
-    pub(super) fn has_unacknowledged_data(&self) -> bool {
-        self.cluster.peers().any(|peer| {
-            let node = self.cluster.routes.node(peer);
-            self.repair.hints.hints_for(node).0 > 0 || self.replication.lag_of(node).changes > 0
-        })
+    /// Whether this node has hints, or replicated writes that a peer has not acknowledged. A hint
+    /// stays until its replicas have had the time to sync it.
+    pub(super) fn has_data_for_peers(&self) -> bool {
+        let lags = |peer| self.replication.lag_of(self.cluster.routes.node(peer)).changes > 0;
+        self.repair.hints.has_hints() || self.cluster.peers().any(lags)
     }
 
     fn publish_meta_view(&self, group: &MetaGroup) {

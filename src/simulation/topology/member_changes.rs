@@ -97,6 +97,7 @@ fn rejoin_through_restarted_member() -> String {
     cluster.await_all();
     await_change(cluster, 1, &mut round);
     check_keys(cluster, joiner, round);
+    assert!(cluster.log_text(joiner).contains("deleting its data"));
     refusals
 }
 

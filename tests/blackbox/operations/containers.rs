@@ -133,8 +133,7 @@ fn node_given_the_initial_members_bootstraps_joins_or_rejoins() {
     await_ready(cluster, joiner);
     await_members(cluster, joiner, "n4", true);
     check(cluster, joiner);
-    // It keeps the keys of its last vnodes if their new replicas had not acknowledged them yet.
-    assert!(cluster.log_text(joiner).contains("and joining again"));
+    assert!(cluster.log_text(joiner).contains("deleting its data and joining again"));
 }
 
 fn read_repo_file(name: &str) -> String {
