@@ -7,8 +7,8 @@ use crate::support::hosts::Backup;
 use crate::support::poll::until;
 
 use super::{
-    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_never_wrong, await_equal, random_text, replica_size,
-    run, run_each, settle, slow_down_links, start, try_run,
+    EVENTUAL, FILLERS, QUORUM, WITHIN, assert_each_reply, assert_never_wrong, await_equal,
+    random_text, replica_size, run, run_each, settle, slow_down_links, start, try_run,
 };
 
 fn await_log(cluster: &Cluster, node: usize, text: &str) {
@@ -394,10 +394,19 @@ fn transaction_that_overruns_the_disk_stays_whole_and_reads_continue() {
             run(cluster, 1, &format!("TTL k:other{nth}"));
             run(cluster, 1, &format!("LCS k:other0 k:other{nth}"));
         }
-        // What is not in the WAL must not be seen.
-        assert_never_wrong(cluster, 1, "EXISTS k:1 k:60", &Value::Integer(0));
-        assert_never_wrong(cluster, 1, "KEYS k:60", &Value::Array(Vec::new()));
-        assert_never_wrong(cluster, 1, "DBSIZE", &Value::Integer(FILLERS as i64 + 1));
+        // What is not in the WAL must not be seen. A coordinator closes the connection instead, or
+        // answers a forwarded read with UNCERTAIN.
+        for (words, expected) in [
+            ("EXISTS k:1 k:60", Value::Integer(0)),
+            ("KEYS k:60", Value::Array(Vec::new())),
+            ("DBSIZE", Value::Integer(FILLERS as i64 + 1)),
+        ] {
+            assert_each_reply(cluster, 1, words, &|reply| {
+                *reply == expected
+                    || reply.is_rejection()
+                    || reply.error_code() == Some("UNCERTAIN")
+            });
+        }
         (1..=nodes).for_each(|node| cluster.set_disk_full(node, false));
         run(cluster, 1, "SET k:other0 new");
         settle();

@@ -172,15 +172,14 @@ fn run_each(cluster: &Cluster, node: usize, numbers: Range<usize>, words: &str) 
 
 /// Asserts for some time that `node` replies to a read as expected, or not at all.
 fn assert_never_wrong(cluster: &Cluster, node: usize, words: &str, expected: &Value) {
+    assert_each_reply(cluster, node, words, &|reply| reply == expected || reply.is_rejection());
+}
+
+fn assert_each_reply(cluster: &Cluster, node: usize, words: &str, is_ok: &dyn Fn(&Value) -> bool) {
     let began = Instant::now();
     while began.elapsed() < SETTLING_TIME {
         let reply = try_run(cluster, node, words);
-        let is_withheld =
-            matches!(&reply, Value::Error(why) if why.contains("could not be written"));
-        assert!(
-            reply == *expected || reply.is_rejection() || is_withheld,
-            "n{node}, {words}: {reply:?}"
-        );
+        assert!(is_ok(&reply), "n{node}, {words}: {reply:?}");
         // The first moments matter most.
         thread::sleep(began.elapsed() / 20);
     }

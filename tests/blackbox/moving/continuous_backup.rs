@@ -151,6 +151,33 @@ fn last_moment_wins_over_a_base_from_a_clock_that_was_ahead() {
 }
 
 #[test]
+fn backups_are_dated_by_the_clock_of_the_cluster_also_after_it_has_jumped() {
+    const DAY_S: i64 = 24 * 3_600;
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).on_machines());
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().to_str().unwrap();
+    let keys_at = |cluster: &Cluster, until: &str| {
+        succeed(cluster, &["restore", dir, "--check", "--prefix", "", "--until", until])
+    };
+    cluster.machine(1).set_clock_offset_s(-9 * DAY_S);
+    run_all(&mut cluster.client(1), "SET first 1");
+    succeed(&cluster, &["backup", dir]);
+    assert!(keys_at(&cluster, "8 days ago").contains("verified 1 key "));
+
+    cluster.machine(1).set_clock_offset_s(-7 * DAY_S);
+    let backup = Follower::start(&cluster, &["backup", dir]);
+    cluster.machine(1).set_clock_offset_s(-2 * DAY_S);
+    backup.await_output("clock has jumped ahead");
+    run_all(&mut cluster.client(1), "SET second 1");
+    await_stored(&cluster, dir, "second");
+    cluster.machine(1).set_clock_offset_s(0);
+    run_all(&mut cluster.client(1), "SET third 1");
+    await_stored(&cluster, dir, "third");
+    backup.stop(STOPPED);
+    assert!(keys_at(&cluster, "1 day ago").contains("verified 2 keys"));
+}
+
+#[test]
 fn cluster_that_has_begun_again_does_not_hide_the_backup_of_its_data() {
     let (mut cluster, temp) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
     let dir = temp.path().to_str().unwrap();
