@@ -59,9 +59,11 @@ impl SegmentCheck {
     fn has_damaged_key_file(&self, log: &Log) -> bool {
         let dir = log.dir().join(lane_dir(self.lane as u16));
         let (disk, path) = (log.disk(), dir.join(key_file_name(self.segment.number)));
-        let (Some(head), Ok(len)) = (self.head, u32::try_from(self.segment.len)) else {
-            return false;
-        };
+        // The segment may have grown since the pass began.
+        let sealed =
+            log.segments(self.lane).into_iter().find(|it| it.number == self.segment.number);
+        let len = sealed.and_then(|it| u32::try_from(it.len).ok());
+        let Some((head, len)) = self.head.zip(len) else { return false };
         // It may be written or removed meanwhile.
         let exists = || disk.exists(&path).unwrap_or(false);
         exists() && KeyFile::read(&**disk, &path, &head, len).is_none() && exists()

@@ -12,6 +12,7 @@ use crate::log::scan::ScanItem;
 use crate::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name};
 use crate::log::tests::sim_disk::SimDisk;
 use crate::log::{Log, Options};
+use crate::scrub::LogScrub;
 use crate::store::Store;
 use crate::store::cold_read::{LoadOutcome, ReadMode};
 use kvorum_base::fsync::FsyncPolicy;
@@ -172,6 +173,23 @@ fn key_file_is_written_once_and_removed_with_segment() {
     while rig.compactor.step() != CompactionStep::Idle {}
     assert_eq!(key_files(&disk), 0, "key files are disabled");
     assert!(write_key_files(&mut rig) > written);
+}
+
+#[test]
+fn scrub_accepts_the_key_file_of_a_segment_that_has_grown_meanwhile() {
+    let mut rig = StoreFixture::open(Arc::new(SimDisk::default()), log_dir()).unwrap();
+    let mut scrubs = Vec::new();
+    for seed in 0..20 {
+        write_large_values(&rig, seed, 3);
+        rig.log.sync().unwrap();
+        scrubs.push(LogScrub::new(&rig.store, &rig.log));
+    }
+    rig.log.roll().unwrap();
+    assert!(write_key_files(&mut rig) > 0);
+    for mut scrub in scrubs {
+        while scrub.step().unwrap().is_some() {}
+    }
+    assert_eq!(rig.store.damage.take_unreported(), [].into());
 }
 
 #[test]
