@@ -66,10 +66,12 @@ SUBJECTS = {
     "collections": Subject(builtin.collections, "redis redis-benchmark", is_documented=False),
     "builds": Subject(builtin.builds, "redis-benchmark", is_documented=False),
     "publish": Subject(publish.run, "valkey publish_load", hidden_in_docs=[PER_SECOND]),
-    "three": Subject(three.two_copies, "redis redis-benchmark wait_load"),
+    "three": Subject(
+        three.two_copies, "redis redis-benchmark wait_load", hidden_in_docs=[PER_SECOND]
+    ),
     "latency": Subject(three.latency, "valkey steady_load"),
     "quorum": Subject(three.quorum, "redis-benchmark replay_load", hidden_in_docs=[PER_SECOND]),
-    "linear": Subject(linear.run, "redis-benchmark"),
+    "linear": Subject(linear.run, "redis-benchmark", hidden_in_docs=[PER_SECOND, "p99, µs"]),
     "shards": Subject(shards.run, "redis-benchmark wait_load replay_load"),
     "etcd": Subject(etcd.run, "redis-benchmark etcd etcdctl h2load"),
     "failover": Subject(failover.run, ""),
@@ -89,7 +91,7 @@ SUBJECTS = {
     "deltas": Subject(large.deltas, "", is_documented=False),
     "large": Subject(large.paging, ""),
     "keys": Subject(keys.beside_kvrocks, "kvrocks"),
-    "keys-three": Subject(keys.three_nodes, ""),
+    "keys-three": Subject(keys.three_nodes, "", is_documented=False),
     "checkpoints": Subject(checkpoints.run, ""),
     "tiers": Subject(tiers.run, "redis storage_load", is_documented=False),
     "writes": Subject(log.writes, "redis redis-benchmark", hidden_in_docs=[PER_SECOND]),
