@@ -28,10 +28,6 @@ pub static LIBRARIES_KEY: LazyLock<StoredKey> =
 /// How many more compiled libraries are cached than exist.
 const SURPLUS_MAX: usize = 500;
 
-/// How long a node without a usable local copy trusts the libraries that it fetched, in
-/// milliseconds.
-const REMOTE_TTL_MS: u64 = 1_000;
-
 /// Identifies the version of the libraries that was read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LibraryVersion {
@@ -62,11 +58,11 @@ struct LibrarySnapshot {
 }
 
 impl FunctionCache {
-    /// Whether the last read is still current.
-    pub(crate) fn is_fresh(&self, now: LibraryVersion) -> bool {
+    /// Whether the last read is still current. One from other nodes lasts for `remote_ttl_ms`.
+    pub(crate) fn is_fresh(&self, now: LibraryVersion, remote_ttl_ms: u64) -> bool {
         match (self.last.lock().version, now) {
             (Some(LibraryVersion::Remote(then, old)), LibraryVersion::Remote(now, new)) => {
-                now.0 < then.0 + REMOTE_TTL_MS && old == new
+                now.0 < then.0 + remote_ttl_ms && old == new
             }
             (then, now) => then == Some(now),
         }
@@ -82,11 +78,9 @@ impl FunctionCache {
                     RespValue::Bulk(text) => Some(text),
                     _ => None,
                 });
-                LibrarySnapshot {
-                    version: Some(version),
-                    texts: texts.collect(),
-                    ..LibrarySnapshot::default()
-                }
+                let texts = Vec::from_iter(texts);
+                let libraries = last.libraries.take().filter(|_| texts == last.texts);
+                LibrarySnapshot { version: Some(version), texts, libraries, error: None }
             }
             Some((RespValue::Error(why), _)) => LibrarySnapshot {
                 version: None,
@@ -135,22 +129,29 @@ mod tests {
     #[test]
     fn remote_copy_expires_and_local_copy_lasts_until_changed() {
         let cache = FunctionCache::default();
-        let (then, later) = (
-            LibraryVersion::Remote(MonotonicMs(5), None),
-            LibraryVersion::Remote(MonotonicMs(5 + REMOTE_TTL_MS), None),
-        );
-        assert!(!cache.is_fresh(then), "nothing was read");
-        cache.update(then, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
-        assert!(
-            cache.is_fresh(LibraryVersion::Remote(MonotonicMs(6), None)) && !cache.is_fresh(later)
-        );
-        assert!(!cache.is_fresh(LibraryVersion::Local(Digest(1))));
-        assert!(!cache.is_fresh(LibraryVersion::Remote(MonotonicMs(6), Some(Digest(1)))));
+        let is_fresh = |version| cache.is_fresh(version, 1_000);
+        let remote = |ms| LibraryVersion::Remote(MonotonicMs(ms), None);
+        assert!(!is_fresh(remote(5)), "nothing was read");
+        cache.update(remote(5), b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
+        assert!(is_fresh(remote(6)) && !is_fresh(remote(1_005)) && !cache.is_fresh(remote(5), 0));
+        assert!(!is_fresh(LibraryVersion::Local(Digest(1))));
+        assert!(!is_fresh(LibraryVersion::Remote(MonotonicMs(6), Some(Digest(1)))));
         cache.update(LibraryVersion::Local(Digest(1)), b"*0\r\n");
-        assert!(
-            cache.is_fresh(LibraryVersion::Local(Digest(1)))
-                && !cache.is_fresh(LibraryVersion::Local(Digest(2)))
-        );
+        assert!(is_fresh(LibraryVersion::Local(Digest(1))));
+        assert!(!is_fresh(LibraryVersion::Local(Digest(2))));
+    }
+
+    #[test]
+    fn libraries_are_loaded_again_only_if_their_texts_have_changed() {
+        let cache = FunctionCache::default();
+        let read = |ms, text: &str| {
+            let reply = format!("*2\r\n$1\r\na\r\n$3\r\n{text}\r\n");
+            cache.update(LibraryVersion::Remote(MonotonicMs(ms), None), reply.as_bytes());
+            cache.last(|_| FunctionLibraries::default()).0
+        };
+        let first = read(1, "old");
+        assert!(Arc::ptr_eq(&first, &read(2, "old")));
+        assert!(!Arc::ptr_eq(&first, &read(3, "new")));
     }
 
     #[test]
@@ -170,7 +171,7 @@ mod tests {
         let local = LibraryVersion::Local(Digest(1));
         cache.update(local, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
         cache.update(local, b"-CLUSTERDOWN nobody\r\n");
-        assert!(!cache.is_fresh(local));
+        assert!(!cache.is_fresh(local, 1_000));
         let (_, error) = cache.last(|texts| {
             assert_eq!(texts, [Bytes::from_static(b"text")], "the earlier sources are kept");
             FunctionLibraries::default()

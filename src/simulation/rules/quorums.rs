@@ -346,9 +346,11 @@ fn no_node_calls_a_replaced_function_at_quorum() {
                 other => Err(format!("{other:?}")),
             });
             for node in [2, 3, 4] {
-                let reply = try_run(cluster, node, "FCALL f 1 key");
-                let is_current = reply == Value::Integer(number);
-                assert!(is_current || reply.error_code().is_some(), "n{node}: {reply:?}");
+                let reply = until("the function runs", WITHIN, || {
+                    let reply = try_run(cluster, node, "FCALL f 1 key");
+                    if reply.error_code().is_none() { Ok(reply) } else { Err(format!("{reply:?}")) }
+                });
+                assert_eq!(reply, Value::Integer(number), "n{node}");
             }
         };
         (0..3).for_each(|_| replace_and_call());

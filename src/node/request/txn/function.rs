@@ -41,6 +41,9 @@ use super::script::{ScriptArgs, Scripting};
 /// Time limit for a library's code while it is loaded.
 const LOAD_MAX: Duration = Duration::from_millis(500);
 
+/// How long a node without a usable local copy trusts the libraries that it fetched.
+const REMOTE_TTL_MS: u64 = 1_000;
+
 const NOT_FOUND: &str = "ERR Function not found";
 
 impl Scripting {
@@ -70,12 +73,10 @@ impl Scripting {
     pub fn has_fresh_libraries(&self, batch: &Batch) -> bool {
         // Only the shard that holds them could reject a call of an outdated one.
         let is_sharded = self.cluster.is_default_linear() && !self.cluster.routes.is_together();
-        let version = self.libraries_as_of(batch);
         // At level `quorum`, a copy from other nodes is good only for the call that has read it.
-        let is_outdated = matches!(version, LibraryVersion::Remote(..))
-            && !self.cluster.is_default_linear()
-            && self.cluster.quorum().is_strict();
-        !is_sharded && !is_outdated && self.libraries.is_fresh(version)
+        let is_quorum = !self.cluster.is_default_linear() && self.cluster.quorum().is_strict();
+        let remote_ttl_ms = if is_quorum { 0 } else { REMOTE_TTL_MS };
+        !is_sharded && self.libraries.is_fresh(self.libraries_as_of(batch), remote_ttl_ms)
     }
 
     /// The quorum for a change of the libraries: all eligible replicas must store it before the
