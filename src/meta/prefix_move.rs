@@ -126,6 +126,7 @@ impl TopologyDocument {
     ) -> Result<TopologyDocument, KeyspaceError> {
         let keyspaces =
             self.idle_keyspaces()?.with_contract(prefix, contract, self.epoch().0 + 1)?;
+        self.topology.check_new_contract(prefix, contract).map_err(KeyspaceError::Regions)?;
         Ok(self
             .with_topology(self.topology.next_with_contracts(self.topology.contract(), keyspaces)))
     }

@@ -97,6 +97,8 @@ pub enum RegionError {
     SharedRing(Vec<u8>),
     /// The ring has keys of level `quorum` whose quorums are those of this region.
     QuorumAtHome(String),
+    /// Level `quorum` was requested for keys whose quorums count within each region.
+    QuorumPerRegion,
 }
 
 impl fmt::Display for RegionError {
@@ -145,6 +147,10 @@ impl fmt::Display for RegionError {
                 f,
                 "keys of level quorum are on the same replicas, and only region {name} is sure \
                  to have their last writes: drop their keyspace first"
+            ),
+            RegionError::QuorumPerRegion => f.write_str(
+                "R and W of this keyspace count within each region, so it cannot get level \
+                 quorum: create a new keyspace with LEVEL quorum, and move the keys",
             ),
         }
     }

@@ -11,6 +11,8 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
+use kvorum_coordinator::admission::AdmissionError;
+use kvorum_coordinator::replica_set::Coordination;
 use kvorum_runtime::task::spawn_blocking;
 use kvorum_runtime::thread::run_parallel;
 use kvorum_runtime::time::{Instant, sleep, timeout};
@@ -118,6 +120,13 @@ impl SearchService {
         vnodes: Vec<VnodeId>,
     ) -> Result<Answers, String> {
         let (executor, cluster) = (&self.executor, &self.executor.cluster);
+        let is_left_to_home = |&vnode: &VnodeId| {
+            cluster.strictest_at(vnode).is_strict()
+                && cluster.routes.coordination(vnode) == Coordination::Standby
+        };
+        if query.source == QuerySource::Coordinators && vnodes.iter().any(is_left_to_home) {
+            return Ok(Answers::unavailable(vnodes, AdmissionError::HomeUnreachable.to_string()));
+        }
         // Without R replicas, another node may be acknowledging writes that this one misses.
         let lacks_quorum = |&vnode: &VnodeId| {
             let r = cluster.strictest_at(vnode).r.min(cluster.routes.replicas(vnode).len() as u8);

@@ -160,6 +160,22 @@ impl Topology {
         }
         self.regions.check(&scope, contract.n(), &self.members).map(|()| Some(scope))
     }
+
+    /// Checks that the keyspace `prefix` can keep its ring with this contract.
+    ///
+    /// # Errors
+    /// Its quorums would have to meet, but each region has its own.
+    pub fn check_new_contract(&self, prefix: &[u8], new: Contract) -> Result<(), RegionError> {
+        let old = self.keyspaces.get(prefix).and_then(|one| one.contract);
+        let is_raised = old.is_some_and(Contract::counts_per_region) && !new.counts_per_region();
+        match self.scope_of(self.keyspaces.ring_of(prefix)).filter(|_| is_raised) {
+            Some(scope) if scope.home == Home::Any => Err(RegionError::AnyNeedsEventual),
+            Some(scope) if scope.is_per_region && scope.only.len() != 1 && self.spans_regions() => {
+                Err(RegionError::QuorumPerRegion)
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 impl Placement {

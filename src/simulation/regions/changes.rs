@@ -141,8 +141,15 @@ fn set_up_that_cannot_work_is_refused_and_changes_nothing() {
                 run(cluster, 1, "CLUSTER NODES").text().matches("127.0.0.1").count(),
             )
         };
+        for keyspace in ["cart: HOME any", "page: LEVEL eventual"] {
+            await_reply(cluster, 1, &format!("KV.KEYSPACE CREATE {keyspace}"), &Value::ok());
+        }
+        cluster.await_settled();
         let before = describe(cluster);
         for (command, reason) in [
+            ("KV.KEYSPACE ALTER cart: LEVEL quorum", "HOME any needs level eventual"),
+            ("KV.KEYSPACE ALTER cart: W 3", "HOME any needs level eventual"),
+            ("KV.KEYSPACE ALTER page: LEVEL quorum", "count within each region"),
             ("KV.KEYSPACE CREATE a: HOME mars", "there is no region mars"),
             ("KV.KEYSPACE CREATE a: REGIONS eu,mars", "there is no region mars"),
             ("KV.KEYSPACE CREATE a: HOME us REGIONS eu", "not among the keyspace's REGIONS"),
@@ -161,5 +168,24 @@ fn set_up_that_cannot_work_is_refused_and_changes_nothing() {
         let (exit, log) = cluster.launch_expecting_exit(misspelt);
         assert!(!exit.success() && log.contains("there is no region su"), "{log}");
         assert_eq!(describe(cluster), before);
+    });
+}
+
+#[test]
+fn region_with_only_copies_of_a_quorum_keyspace_answers_no_search() {
+    simulate(|| {
+        let cluster = &mut Cluster::with(options(3, "default default default us us us", ""));
+        await_reply(cluster, 1, "KV.KEYSPACE CREATE doc: LEVEL quorum", &Value::ok());
+        await_change(cluster, 1, commit(cluster, 1, "REGION RENAME default eu REGION ADD us"));
+        US.into_iter().for_each(|_| _ = join(cluster));
+        await_reply(cluster, 1, "FT.CREATE docs PREFIX 1 doc: SCHEMA n NUMERIC", &Value::ok());
+        await_reply(cluster, 1, "HSET doc:1 n 1", &Value::Integer(1));
+        let found = Value::Array(vec![Value::Integer(1), Value::bulk("doc:1")]);
+        await_reply(cluster, 4, "FT.SEARCH docs * NOCONTENT", &found);
+        await_convergence(cluster);
+        cluster.partition(&EU, &US);
+        thread::sleep(Duration::from_secs(20));
+        assert_refused(cluster, 4, "HGET doc:1 n", "home region");
+        assert_refused(cluster, 4, "FT.SEARCH docs *", "home region");
     });
 }
