@@ -64,7 +64,7 @@ In layout spread every node coordinates a share, and hands it over when it is st
 
 const MERGE_HELP: &str = "A node whose data directory shares no history with the others stays apart: the directory may be of a test cluster with the same name and secret. If it is this cluster's, because all nodes have run without their volumes, this command lets the node link.
 
-It cannot be undone. The keys of both sides are merged, and newer values replace older ones. The users and the keyspaces of the side with more changes prevail. A keyspace of level linear stops until kvorum cluster recover continues it from the newest log of either side. The command is refused if such a keyspace has shards. Take a backup first.";
+It cannot be undone. The keys of both sides are merged, and newer values replace older ones. The users and the keyspaces of the side with more changes prevail. A keyspace of level linear stops until kvorum cluster recover continues it from the newest log of either side. The command is refused if such a keyspace has shards, or if this cluster was rebuilt by a restore or an import. Take a backup first.";
 
 /// The command-line definition of `kvorum cluster`.
 pub(crate) fn cluster_command() -> Command {

@@ -50,8 +50,8 @@ fn foreign_directory(facts: &ClusterFacts, node: NodeId) -> Problem {
         .advice("If the other nodes run without their volumes, start them on those.")
         .start_step(
             facts,
-            "If the directory is of another cluster or of a clone, stop the node, and start it on \
-             its own or an empty one:",
+            "If the directory is of another cluster, of a clone or from before a restore, stop the \
+             node, and start it on its own or an empty one:",
             &[node],
         )
         .step(

@@ -272,6 +272,16 @@ impl HistoryCheck {
         heard.map(|(node, _)| *node).filter(|node| claims.is_foreign(*node)).collect()
     }
 
+    /// Whether the directory of `node` is of a cluster that began before this one.
+    pub(crate) fn is_predecessor(&self, node: NodeId) -> bool {
+        let claims = self.lock();
+        claims.is_foreign(node)
+            && claims
+                .others
+                .get(&node)
+                .is_some_and(|(it, _)| it.history.is_older_than(&claims.history))
+    }
+
     /// Lets the foreign `node` link, which merges its data. Returns `false` if it is not foreign.
     pub(crate) fn merge(&self, node: NodeId) -> bool {
         let is_foreign = self.foreign_nodes().contains(&node);

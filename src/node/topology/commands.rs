@@ -280,6 +280,17 @@ impl TopologyService {
                 shard.prefix.escape_ascii()
             ));
         }
+        // A restore writes each element again, so a merge would keep it twice.
+        if self.cluster.histories.is_predecessor(node)
+            && self.cluster.vnodes().any(|vnode| self.engine.store.has_restored_keys(vnode))
+        {
+            return Err(format!(
+                "ERR this cluster was filled by a restore or an import, and a merge would double \
+                 the elements of lists and undo later writes of {node}, nothing was done. Start \
+                 {node} where it cannot reach the cluster, run kvorum backup --allow-stale there, \
+                 and bring its keys back with kvorum restore --prefix ''"
+            ));
+        }
         match self.cluster.histories.merge(node) {
             true => Ok(format!("{node} may link now, and its data is merged")),
             false => Err(format!(

@@ -366,3 +366,24 @@ fn shards_of_two_histories_are_not_merged() {
         assert_unchanged(cluster, 1);
     });
 }
+
+#[test]
+fn original_directory_is_not_merged_into_a_restored_cluster() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "");
+        run(cluster, 1, "SET key later");
+        let [.., original] = stop_all(cluster);
+        (1..=3).for_each(|node| cluster.wipe(node));
+        (1..=3).for_each(|node| cluster.launch(node));
+        run(cluster, 1, "KV.RESTORE key restored RAW");
+        settle();
+        cluster.kill(3);
+        cluster.restore(3, &original);
+        cluster.launch(3);
+        await_foreign_third(cluster);
+        let (status, said) = cluster.tool(1, &["cluster", "merge", "n3"]);
+        assert!(!status.success() && said.contains("--allow-stale"), "{said}");
+        settle();
+        await_foreign_third(cluster);
+    });
+}

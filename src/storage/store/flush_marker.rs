@@ -493,6 +493,11 @@ impl Store {
             .collect()
     }
 
+    /// Whether a restore or an import has written some of the keys. Cold collections may be missed.
+    pub fn has_restored_keys(&self, vnode: VnodeId) -> bool {
+        self.state(vnode).flush_summary.last.iter().any(|dot| dot.actor == Actor::RESTORE)
+    }
+
     /// A number that grows before a flush marker is stored or changed; 0 before the first.
     pub fn flush_count(&self) -> u64 {
         self.flush_count.load(Ordering::Acquire)
