@@ -7,7 +7,7 @@ mod eviction_wait;
 mod reported_settings;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use kvorum_base::id::{NodeId, VnodeId};
@@ -50,6 +50,8 @@ pub struct DataLimiter {
     eviction_wait: Mutex<Option<EvictionWait>>,
     /// Whether a `volatile-*` policy evicts keys, or soon will.
     evicts_by_ttl: AtomicBool,
+    /// The most members that were unlinked at once, since this node last had all writes.
+    absent_max: AtomicUsize,
     /// The settings of all members.
     pub settings: AgreedSettings,
     /// Whether the node holds too much, and has no key left that it may evict itself.
@@ -66,6 +68,7 @@ impl DataLimiter {
             expiry: repair.expiry.clone(),
             eviction_wait: Mutex::default(),
             evicts_by_ttl: AtomicBool::new(false),
+            absent_max: AtomicUsize::new(0),
             settings: AgreedSettings::new(
                 &executor.engine,
                 &executor.cluster,
@@ -213,12 +216,22 @@ impl DataLimiter {
     }
 
     /// Tells the store of which vnodes an absent replica may have evicted keys that are still here.
-    /// Where writes need not meet, a PERSIST that rewrote the value could overwrite one.
+    /// Where W absent members may have acknowledged a write, a PERSIST that rewrote the value could
+    /// overwrite that.
     pub(crate) fn update_unseen_evictions(&self) {
         let cluster = &self.cluster;
+        let lacks_proof = |vnode: VnodeId| !cluster.can_serve(vnode, Proofs::FOR_TTL);
+        let absent = cluster.peers().filter(|&it| !cluster.routes.reachability(it).is_linked());
+        let absent = absent.count();
+        if self.absent_max.fetch_max(absent, Ordering::Relaxed) > absent
+            && !cluster.replica_vnodes().any(lacks_proof)
+        {
+            self.absent_max.store(absent, Ordering::Relaxed);
+        }
+        let absent_max = self.absent_max.load(Ordering::Relaxed).max(1);
         let is_in_doubt = |&vnode: &VnodeId| {
-            !cluster.can_serve(vnode, Proofs::FOR_TTL)
-                && cluster.strictest_at(vnode).w_min() > 1
+            lacks_proof(vnode)
+                && usize::from(cluster.strictest_at(vnode).w_min()) > absent_max
                 && !cluster.routes.is_home_any(vnode)
         };
         let vnodes = self.evicts_by_ttl.load(Ordering::Relaxed).then(|| cluster.replica_vnodes());

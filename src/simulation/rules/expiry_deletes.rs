@@ -12,6 +12,7 @@ use crate::support::poll::until;
 use super::memory_limits::info_field;
 use super::{
     EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, random_text, run, run_each, settle, start,
+    try_run,
 };
 
 /// Longer than the TTLs here, and the ten seconds that an expired key waits for the watermark.
@@ -297,6 +298,37 @@ fn persist_outlives_an_eviction_that_no_other_replica_has_seen() {
             for key in kept {
                 assert_eq!(run(cluster, 3, &format!("TTL {key}")), Value::Integer(-1), "{key}");
             }
+        }
+    });
+}
+
+#[test]
+fn persist_in_a_full_cache_undoes_no_write_of_the_other_side() {
+    simulate(|| {
+        let in_regions = Options::new(6, 3, 1, 2).regions("eu eu eu us us us");
+        for (options, own, others) in [
+            (Options::new(5, 3, 1, 2), &[1, 2, 4][..], &[3, 5][..]),
+            (in_regions, &[1, 2, 3], &[4, 5, 6]),
+        ] {
+            let options = options.together();
+            let cluster =
+                &Cluster::with(options.args(&format!("--vnodes {VNODES} {VOLATILE_CACHE}")));
+            run_each(cluster, 1, 0..85, &format!("SET pad:# {}", random_text(10_000)));
+            ["RPUSH list a", "EXPIRE list 9000", "HSET hash f old", "EXPIRE hash 9000"]
+                .iter()
+                .for_each(|words| drop(run(cluster, 1, words)));
+            settle();
+            cluster.partition(own, others);
+            settle();
+            run(cluster, others[0], "HSET hash f new");
+            try_run(cluster, others[0], "PERSIST list");
+            settle();
+            ["PERSIST hash", "PERSIST list"].iter().for_each(|words| drop(run(cluster, 1, words)));
+            cluster.heal();
+            settle();
+            await_equal(cluster);
+            assert_eq!(run(cluster, 1, "HGET hash f"), Value::bulk("new"), "{others:?}");
+            assert_eq!(run(cluster, 1, "LLEN list"), Value::Integer(1), "{others:?}");
         }
     });
 }
