@@ -268,6 +268,13 @@ impl ScriptEngine {
             return ScriptOutcome::Stopped;
         }
         if let Err(error) = result {
+            let thrown = failure.as_ref().and_then(|it| it.text.strip_prefix(b"ERR "));
+            if run.abort_reason() == Some(AbortReason::OutOfMemory)
+                || error == NO_MEMORY
+                || thrown == Some(NO_MEMORY.as_bytes())
+            {
+                calls.on_out_of_memory();
+            }
             reply.bytes.truncate(start);
             reply.error(match run.abort_reason() {
                 Some(AbortReason::OutOfMemory) => error_reply_text(&ready.name, None, NO_MEMORY),

@@ -16,6 +16,9 @@ pub trait LuaHost {
         Interrupt::Continue
     }
 
+    /// A memory limit has ended the script, or has cost it a command or that command's reply.
+    fn on_out_of_memory(&mut self) {}
+
     /// The CPU time of the calling thread, for `os.clock`.
     fn cpu_time(&mut self) -> Duration {
         Duration::ZERO

@@ -7,7 +7,9 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
 use super::memory_limits::info_field;
-use super::{EVENTUAL, QUORUM, ROUND_TRIP, WITHIN, random_text, run, run_each, settle, start};
+use super::{
+    EVENTUAL, Level, QUORUM, ROUND_TRIP, WITHIN, random_text, run, run_each, settle, start,
+};
 
 const KEYS: usize = 40;
 const VALUE_SIZE: usize = 100_000;
@@ -141,6 +143,38 @@ fn script_that_rewrites_values_stops_at_its_share_of_maxmemory() {
 }
 
 #[test]
+fn script_that_meets_a_limit_while_it_moves_elements_is_undone() {
+    const ONE_BY_ONE: &str =
+        "while true do redis.call('RPUSH', KEYS[2], (redis.call('LPOP', KEYS[1]))) end";
+    const AT_ONCE: &str = "return #redis.call('LPOP', KEYS[1], 1000)";
+    const CAUGHT: &str = "return redis.pcall('LPOP', KEYS[1], 1000).err and 0";
+    simulate(|| {
+        for (nodes, level) in [(1, Level::Eventual), (3, Level::Linear)] {
+            let cluster = &level.start(nodes, "--maxmemory 64mb");
+            let push = format!("RPUSH from #-{}", random_text(VALUE_SIZE));
+            let assert_undone = |script: &str, len: i64| {
+                let eval = ["EVAL", script, "2", "from", "to"];
+                let replies = [
+                    cluster.client(nodes).call(&eval).unwrap(),
+                    cluster
+                        .client(1)
+                        .pipeline([vec!["MULTI"], eval.into(), vec!["EXEC"]])
+                        .unwrap()
+                        .remove(2),
+                ];
+                assert!(replies.iter().all(|it| it.error_code().is_some()), "{replies:?}");
+                assert_eq!(run(cluster, 1, "LLEN from"), Value::Integer(len), "{script}");
+                assert_eq!(run(cluster, 1, "EXISTS to"), Value::Integer(0), "{script}");
+            };
+            run_each(cluster, 1, 0..200, &push);
+            [ONE_BY_ONE, AT_ONCE].into_iter().for_each(|script| assert_undone(script, 200));
+            run_each(cluster, 1, 0..150, &push);
+            assert_undone(CAUGHT, 350);
+        }
+    });
+}
+
+#[test]
 fn txn_that_copies_more_than_maxdisk_allows_is_refused() {
     simulate(|| {
         for level in ["", "--level linear"] {
@@ -241,5 +275,28 @@ fn txn_that_changes_too_many_cold_values_is_refused_and_a_script_stops() {
         let script = format!("for i = 1, {KEYS} do redis.call('SETRANGE', i - 1, 0, '!') end");
         let reply = cluster.client(1).call(&["EVAL", &script, "0"]).unwrap();
         assert!(reply.text().contains("has changed too much"), "{reply:?}");
+    });
+}
+
+#[test]
+fn txn_across_shards_skips_no_command_that_copies_much() {
+    simulate(|| {
+        let args = "--level linear --vnodes 4 --maxmemory 64mb";
+        let cluster = &Cluster::with(Options::new(3, 3, 2, 2).args(args));
+        let slots = ["a", "b", "c"].map(|key| run(cluster, 1, &format!("CLUSTER KEYSLOT {key}")));
+        assert_eq!(slots, [15_495, 3_300, 7_365].map(Value::Integer), "they are in three shards");
+        run_each(cluster, 1, 0..170, &format!("RPUSH {{a}}new #-{}", random_text(VALUE_SIZE)));
+        run(cluster, 1, "SET {b}live old");
+        let exec = |commands: &str| {
+            let words = ["MULTI"].into_iter().chain(commands.split(';')).chain(["EXEC"]);
+            let requests = words.map(|it| Vec::from_iter(it.split(' ')));
+            cluster.client(2).pipeline(requests).unwrap().pop().unwrap()
+        };
+        for commands in ["DEL {b}live;RENAME {a}new {b}live", "COPY {a}new {c}copy;DEL {a}new"] {
+            assert_eq!(exec(commands).error_code(), Some("EXECABORT"), "{commands}");
+            assert_eq!(run(cluster, 1, "EXISTS {a}new {b}live {c}copy"), Value::Integer(2));
+        }
+        exec("DEL {b}live;RENAME {a}new {a}next;RENAME {a}next {b}live");
+        assert_eq!(run(cluster, 1, "LLEN {b}live"), Value::Integer(170));
     });
 }

@@ -10,7 +10,7 @@
 //! cannot deadlock: all wait for locks in vnode order, or else only the holder of the
 //! [turn](super::vnode_set) waits while it has any.
 //!
-//! One that may not fit on the disk keeps an [undo log](super::undo_log).
+//! One that may exceed a limit keeps an [undo log](super::undo_log).
 
 use std::cell::{OnceCell, RefCell};
 use std::io;
@@ -306,6 +306,11 @@ impl<'a> TxnGuard<'a> {
     /// Whether a locked vnode has a cold key.
     pub fn has_cold(&mut self) -> bool {
         self.locked.iter_mut().any(|locked| locked.state(self.store).has_cold())
+    }
+
+    /// The stored bytes of all keys in the locked vnodes.
+    pub fn stored_size(&mut self) -> usize {
+        self.locked.iter_mut().map(|locked| locked.state(self.store).stored).sum()
     }
 
     /// Write access to the vnode of `key`; `None` if it is not locked.

@@ -268,6 +268,11 @@ impl<'r> AtomicRun<'r> {
                 self.claimed = u32::from_le_bytes(*claimed);
             }
         }
+        // A command that is refused later would leave the rest of a transaction done.
+        let stages = (0..plan.stages.len()).filter(|_| plan.steps.len() > 1);
+        for (_, step) in stages.filter_map(|stage| plan.gathered_in(stage)) {
+            self.client.check_gathered_size(step, &self.header).await.map_err(Abort::of)?;
+        }
         let (decision, _memory) = self.prepare(0, true).await.map_err(Abort::of)?;
         let (part, places) =
             self.decide(&decision, if is_short { PartOp::LockAndDecide } else { PartOp::Decide });

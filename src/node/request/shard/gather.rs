@@ -13,6 +13,8 @@ use crate::common::hit_stats::{CountingViews, HitStats};
 use crate::common::scatter_gather::{bulk, integer};
 use crate::request::invoke::Invocation;
 use crate::request::local::LocalExecutor;
+use crate::request::txn::SIZE_MAX;
+use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
 use kvorum_command::txn::copy::{EncodedCopies, KeyCopies};
 use kvorum_command::txn::specs;
 use kvorum_linear::txn::message::{PartHeader, PartOp};
@@ -65,24 +67,50 @@ impl LocalExecutor {
     }
 }
 
+/// The size of the copy that a reply of `kv.copy` has, or withholds.
+fn size_of(reply: &[u8]) -> usize {
+    bulk(reply).map_or(integer(reply) as usize, <[u8]>::len)
+}
+
+fn total_size(replies: &[Vec<u8>]) -> usize {
+    replies.iter().fold(0, |sum, reply| sum.saturating_add(size_of(reply)))
+}
+
 impl ShardClient {
+    /// Refuses the transaction `holder` if the keys that `step` must copy exceed the limit already.
+    pub(super) async fn check_gathered_size(
+        &mut self,
+        step: &GatheredStep,
+        holder: &PartHeader,
+    ) -> Result<(), ErrorLine> {
+        let sources = step.sources.iter().map(|it| (it, 0)).collect();
+        let size = total_size(&self.fetch(sources, Some(holder)).await?);
+        let local = &self.node.router.local;
+        match size <= local.gather_size_max() {
+            true => Ok(()),
+            false => Err(error_line(&format!("{EXEC_ABORT_PREFIX}{}", local.too_large_error()))),
+        }
+    }
+
     /// With a `holder`, the keys are locked by that request.
     pub(super) async fn gather(
         &mut self,
         step: &GatheredStep,
         holder: Option<&PartHeader>,
     ) -> Result<Gathered, ErrorLine> {
-        let (limit, count) = (self.node.router.local.gather_size_max(), step.sources.len());
-        let small = (limit / 16 / count).min(SMALL_SIZE_MAX);
+        let (usual, count) = (self.node.router.local.gather_size_max(), step.sources.len());
+        // A transaction that has begun runs whole, although its earlier commands may have grown the keys.
+        let limit = if holder.is_some_and(|it| it.stage > 0) { SIZE_MAX } else { usual };
+        let small = (usual / 16 / count).min(SMALL_SIZE_MAX);
         let mut replies =
             self.fetch(step.sources.iter().map(|it| (it, small)).collect(), holder).await?;
-        let size_of = |reply: &[u8]| bulk(reply).map_or(integer(reply) as usize, <[u8]>::len);
-        let size = replies.iter().fold(0, |sum: usize, reply| sum.saturating_add(size_of(reply)));
+        let size = total_size(&replies);
         let large: Vec<usize> = (0..count).filter(|&at| bulk(&replies[at]).is_none()).collect();
         let mut memory = None;
         if size <= limit && !large.is_empty() {
             let budget = self.node.router.gather_budget.0.clone();
-            memory = budget.acquire_many_owned((size * SHARES).div_ceil(limit) as u32).await.ok();
+            let shares = (size * SHARES).div_ceil(usual).min(SHARES);
+            memory = budget.acquire_many_owned(shares as u32).await.ok();
             let growth = (limit - size) / large.len();
             let sized = large.iter().map(|&at| (&step.sources[at], size_of(&replies[at]) + growth));
             let fetched = self.fetch(sized.collect(), holder).await?;

@@ -470,7 +470,7 @@ impl LocalTxn<'_> {
             };
             let mark = out.bytes.len();
             if is_script {
-                running.prepare_undo(false);
+                running.prepare_undo(false, || true);
             }
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
@@ -601,7 +601,9 @@ impl TxnExecutor<'_, '_> {
             out.error(why);
             return false;
         }
-        self.prepare_undo(true);
+        let can_move =
+            |spec: &Spec| spec.rewrites_values() || matches!(spec.run, ExecKind::Atomic(_));
+        self.prepare_undo(true, || commands.clone().any(|(spec, _)| can_move(spec)));
         self.txn.begin_multi();
         true
     }

@@ -450,6 +450,7 @@ impl ScriptHost<'_, '_, '_> {
                     if self.published_size
                         > 2 * self.txn.executor.engine.script_memory_limit(MEMORY_MAX)
                     {
+                        self.on_out_of_memory();
                         let why = "ERR not enough memory for the messages of this script";
                         return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                     }
@@ -565,6 +566,12 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         match self.busy.as_ref().is_none_or(|busy| busy.may_go_on(self.txn.has_written())) {
             true => Interrupt::Continue,
             false => Interrupt::Kill,
+        }
+    }
+
+    fn on_out_of_memory(&mut self) {
+        if self.txn.has_written() {
+            self.txn.cut_short("ERR not enough memory for the script");
         }
     }
 

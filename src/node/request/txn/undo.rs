@@ -1,7 +1,8 @@
-//! Undoes a transaction or script whose frames do not fit on the disk, or within `maxdisk`.
+//! Undoes a transaction or script that exceeds the disk, `maxdisk`, or its limits of size and memory.
 //!
-//! Its size is measured after it has run, and before anything is logged, replicated or published. The
-//! store keeps the old blocks only if the largest transaction might not fit.
+//! Its size is measured after it has run, and before anything is logged, replicated or published.
+//! Keeping the old blocks makes a short script up to twice as slow. So the store keeps them only if the
+//! largest transaction might not fit, or if the declared keys hold enough data to reach a limit.
 
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::unlikely;
@@ -12,11 +13,15 @@ use kvorum_resp::reply::Reply;
 use kvorum_script::host::ScriptAccess;
 use kvorum_value::apply::ApplyError;
 
-use super::TxnExecutor;
+use super::{SIZE_MAX, TxnExecutor};
+use crate::common::LocatedKey;
 use crate::common::keyspace_events::EventMark;
 use crate::engine::WriteError;
 
 const TOO_LARGE_ERROR: &str = "ERR the transaction has changed too much";
+
+/// Moving an element logs up to so many times its stored size.
+const LOGGED_PER_STORED: usize = 8;
 
 /// The start of a transaction that can be undone.
 pub(super) struct UndoPoint {
@@ -34,19 +39,35 @@ pub(super) fn exceeds_maxdisk(size: usize, maxdisk: u64) -> bool {
 }
 
 impl TxnExecutor<'_, '_> {
-    /// Makes the transaction undoable if it may not fit. Call before its first command.
+    /// Makes the transaction undoable if it may not fit. Call before its first command. `may_move`
+    /// tells whether it can log more than its arguments.
     #[inline]
-    pub(super) fn prepare_undo(&mut self, is_multi: bool) {
+    pub(super) fn prepare_undo(&mut self, is_multi: bool, may_move: impl FnOnce() -> bool) {
         let maxdisk = self.executor.engine.data_limits().disk;
         let is_tight = self.executor.engine.log.as_ref().is_some_and(|log| log.is_tight(self.now));
         // The full disk may be a peer's.
         let is_full = matches!(self.capacity_error, Some(WriteError::DiskReserve));
-        if unlikely!(is_tight || is_full || exceeds_maxdisk(PEER_FRAME_SIZE_MAX, maxdisk)) {
+        let large = self.executor.engine.script_memory_limit(SIZE_MAX) / LOGGED_PER_STORED;
+        if unlikely!(
+            is_tight
+                || is_full
+                || exceeds_maxdisk(PEER_FRAME_SIZE_MAX, maxdisk)
+                || self.txn.stored_size() >= large && may_move() && self.declared_size() >= large
+        ) {
             self.txn.enable_undo();
             let events = self.write.events.mark();
             self.undo_point =
                 Some(Box::new(UndoPoint { is_multi, maxdisk, events, cut_short_by: None }));
         }
+    }
+
+    /// The stored bytes of the declared keys. Long strings and documents do not count, since each edit
+    /// of one would copy it whole.
+    #[inline(never)] // Common requests skip it.
+    fn declared_size(&self) -> usize {
+        let size_of =
+            |one: &LocatedKey<'_>| self.txn.read_vnode(one.vnode)?.divisible_size(one.key);
+        self.keys.iter().filter_map(size_of).sum()
     }
 
     /// Refuses a write because the transaction has reached its size limit. If it can be undone, it is.
