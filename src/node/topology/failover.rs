@@ -85,8 +85,10 @@ impl TopologyService {
         let old = self.master().ok_or(NO_MASTER)?;
         match self.candidates(old) {
             none if none.is_empty() => return Err(NO_SUCCESSOR.to_owned()),
-            _ if self.cluster.is_default_linear() => self.move_leader(old).await?,
-            candidates => self.move_coordinator(candidates).await?,
+            candidates if self.cluster.is_default_linear() => {
+                self.move_leader(old, candidates).await?
+            }
+            candidates => self.move_coordinator(old, candidates).await?,
         }
         let deadline = Instant::now() + WAIT_MAX;
         while Instant::now() < deadline {
@@ -120,26 +122,37 @@ impl TopologyService {
         nodes.flat_map(|node| format!("{node} ").into_bytes()).collect()
     }
 
-    /// Whether `node` reaches all members that this one does. One that it does not would go on with
-    /// another coordinator.
-    async fn reaches_all(&self, node: NodeId) -> bool {
-        let Some(peer) = self.cluster.routes.index(node).filter(|_| node != self.cluster.id())
-        else {
-            return true;
+    /// The words of [`Self::reachable_members`] on `node`.
+    async fn links_of(&self, node: NodeId) -> Option<BTreeSet<Vec<u8>>> {
+        let text = match node == self.cluster.id() {
+            true => self.reachable_members(),
+            false => {
+                let peers = vec![self.cluster.routes.index(node)?];
+                self.executor
+                    .query_peers(peers, LINKS_REPORT_KIND, &[], WAIT_MAX)
+                    .await
+                    .pop()?
+                    .to_vec()
+            }
         };
-        let replies = self.executor.query_peers(vec![peer], LINKS_REPORT_KIND, &[], WAIT_MAX).await;
-        let words = |text: &[u8]| BTreeSet::from_iter(text.split(|&it| it == b' ').map(Vec::from));
-        replies.first().is_some_and(|it| words(it).is_superset(&words(&self.reachable_members())))
+        Some(text.split(|&it| it == b' ').map(Vec::from).collect())
     }
 
-    async fn move_coordinator(&self, candidates: Vec<NodeId>) -> Result<(), String> {
+    /// Whether `node` reaches all members that `old` does. One that it does not would go on with
+    /// another coordinator, or without a leader.
+    async fn reaches_all(&self, node: NodeId, old: NodeId) -> bool {
+        let both = self.links_of(node).await.zip(self.links_of(old).await);
+        both.is_some_and(|(new, old)| new.is_superset(&old))
+    }
+
+    async fn move_coordinator(&self, old: NodeId, candidates: Vec<NodeId>) -> Result<(), String> {
         if !self.engine.node_state.is_upgrade_finished() {
             return Err("ERR a planned failover needs a finished upgrade; until then, stop the \
                  coordinator. Nothing was done"
                 .to_owned());
         }
         for successor in candidates {
-            if self.reaches_all(successor).await {
+            if self.reaches_all(successor, old).await {
                 let committed = self.propose_with_retry(MetaRequest::Prefer(successor)).await;
                 return committed.map(drop).map_err(|why| with_error_code(&why));
             }
@@ -147,7 +160,15 @@ impl TopologyService {
         Err(NO_SUCCESSOR.to_owned())
     }
 
-    async fn move_leader(&self, leader: NodeId) -> Result<(), String> {
+    /// The leader chooses among the `candidates`, so each must be fit. An earlier release cannot tell.
+    async fn move_leader(&self, leader: NodeId, candidates: Vec<NodeId>) -> Result<(), String> {
+        for candidate in candidates {
+            if self.engine.node_state.is_upgrade_finished()
+                && !self.reaches_all(candidate, leader).await
+            {
+                return Err(NO_SUCCESSOR.to_owned());
+            }
+        }
         if leader == self.cluster.id() {
             return self.linear.transfer(DEFAULT_GROUP).await;
         }

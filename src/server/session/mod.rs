@@ -666,7 +666,7 @@ impl Session {
         }
     }
 
-    /// Ends the blocking command of a client that has finished sending.
+    /// Ends the blocking command of a connection that reads no more requests.
     fn end_blocking_of_closed(&mut self, server: &Server) {
         if let Some(blocked) = &mut self.blocked {
             blocked.until = None;
@@ -764,6 +764,15 @@ impl Session {
         out: &mut Reply,
     ) -> io::Result<()> {
         self.drain_in_flight(server, out).await;
+        // A blocking command may have popped already. If not, its client gets no reply.
+        self.end_blocking_of_closed(server);
+        if self.blocked.take().is_some() {
+            let mark = out.bytes.len();
+            self.drain_in_flight(server, out).await;
+            if is_null_reply(&out.bytes[mark..]) {
+                out.bytes.truncate(mark);
+            }
+        }
         self.wait_for_subscribers(server).await;
         flush_and_close(writer, out).await
     }

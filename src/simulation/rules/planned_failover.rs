@@ -265,3 +265,53 @@ fn node_that_is_cut_off_is_no_master() {
         }
     });
 }
+
+#[test]
+fn failover_to_a_replica_that_lacks_a_link_is_refused() {
+    simulate(|| {
+        for level in LEVELS {
+            let cluster = &level.start(3, "");
+            settle();
+            let master = coordinators(cluster)[0];
+            cluster.partition(&[master % 3 + 1], &[(master + 1) % 3 + 1]);
+            settle();
+            for node in 1..=3 {
+                let refusal = show(&try_run(cluster, node, "SENTINEL FAILOVER mymaster"));
+                assert!(refusal.contains("NOGOODSLAVE"), "{level:?}, n{node}: {refusal}");
+            }
+        }
+    });
+}
+
+#[test]
+fn stopping_node_delivers_the_jobs_that_its_workers_have_popped() {
+    simulate(|| {
+        for level in LEVELS {
+            let (cluster, is_done) = (&mut level.start(3, ""), &AtomicBool::new(false));
+            settle();
+            slow_down_links();
+            let master = coordinators(cluster)[0];
+            let stopped = master % 3 + 1;
+            let mut workers = Vec::from_iter((0..200).map(|_| cluster.client(stopped)));
+            workers.iter_mut().for_each(|it| it.send(&["BLPOP", "jobs", "0"]).unwrap());
+            settle();
+            let mut producer = cluster.client(master);
+            let pushed = thread::scope(|scope| {
+                let pushing = scope.spawn(move || {
+                    let push = || producer.run("RPUSH jobs job").unwrap().error_code().is_none();
+                    let pushes = std::iter::repeat_with(push).filter(|is_pushed| *is_pushed);
+                    pushes.take_while(|_| !is_done.load(Ordering::Relaxed)).count() + 1
+                });
+                thread::sleep(Duration::from_millis(500));
+                assert!(cluster.terminate(stopped).success());
+                is_done.store(true, Ordering::Relaxed);
+                pushing.join().unwrap()
+            });
+            let replies = Vec::from_iter(workers.iter_mut().filter_map(|it| it.receive().ok()));
+            assert!(replies.iter().all(|it| show(it) == "[jobs job]"), "{replies:?}");
+            assert!((1..200).contains(&replies.len()), "{level:?}: {}", replies.len());
+            let left = Value::Integer((pushed - replies.len()) as i64);
+            assert_eq!(run(cluster, master, "LLEN jobs"), left, "{level:?}");
+        }
+    });
+}
