@@ -32,9 +32,6 @@ const BASE_AGE_MAX: Duration = Duration::from_hours(24);
 /// Changes that are smaller cause no new base, however small the last one is.
 const CHANGES_SIZE_MIN: u64 = 64 << 20;
 
-/// The cluster's clock may fall behind the last round by so much. Later rounds would be misdated.
-const CLOCK_STEP_MAX: Duration = Duration::from_secs(5);
-
 /// The file that rounds are appended to.
 struct OpenChanges {
     writer: ChangesWriter<File>,
@@ -125,9 +122,7 @@ impl FeedSink for ContinuousBackup<'_> {
     ) -> io::Result<RoundSummary> {
         let mut changes = self.changes.take().expect("a failed round is followed by a base");
         let path = &changes.path;
-        if start.time() + CLOCK_STEP_MAX < changes.time {
-            return Err(Setback::Break("the cluster's clock has gone back".into()).into());
-        } else if start.time() > changes.time + BASE_AGE_MAX / 2 {
+        if start.time() > changes.time + BASE_AGE_MAX / 2 {
             // A restore looks for a moment only in the bases of the two days before it.
             return Err(Setback::Break("the cluster's clock has jumped ahead".into()).into());
         } else if !path.exists() || !path.with_extension(BASE_EXTENSION).exists() {

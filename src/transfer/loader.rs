@@ -273,9 +273,17 @@ impl<'a> KeyLoader<'a> {
             self.add_unsupported(&key, "a migration has left it at a primary without its slot");
             return Ok(());
         }
-        let mut value = ValueInProgress::default();
+        let (mut value, mut has_expired_fields) = (ValueInProgress::default(), false);
+        let expired_ms = self.held.is_none().then_some(self.now_ms);
         let outcome = read(&mut |part| {
-            self.add_part(&mut value, part);
+            match &part {
+                ValuePart::Field(field)
+                    if field.expire_at.is_some_and(|at| Some(at) <= expired_ms) =>
+                {
+                    has_expired_fields = true;
+                }
+                _ => self.add_part(&mut value, part),
+            }
             Ok(())
         })?;
         match outcome {
@@ -287,7 +295,10 @@ impl<'a> KeyLoader<'a> {
             }
         }
         // Old releases of Redis could save an empty collection.
-        let Some(last) = value.piece else { return Ok(()) };
+        let Some(last) = value.piece else {
+            self.report.expired += u64::from(has_expired_fields);
+            return Ok(());
+        };
         let size_max = match &last {
             RdbValue::String(string) if string.len() > VALUE_SIZE_MAX => Some(VALUE_SIZE_MAX),
             _ => {

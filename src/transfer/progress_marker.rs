@@ -2,7 +2,7 @@
 //! Each [scope](super::scope_map) has one.
 //!
 //! ```text
-//! field   stream │ ":" │ attempt
+//! field   stream │ ":" │ attempt                   a stream of `--follow` is copy │ "." │ shard
 //! value   first offset │ "-" │ end offset          of what this attempt has applied in the scope
 //! ```
 //!
@@ -11,7 +11,8 @@
 //!
 //! A coordinator that dies may be the only one to have logged a transaction. The next attempt then
 //! repeats it, and both take effect when that node returns. Its marker returns with it, so two
-//! attempts overlap, and the duplicate is detected.
+//! attempts overlap, and the duplicate is detected. So is a transaction of an earlier copy, which the
+//! flush before the present one has missed.
 
 use std::collections::HashMap;
 use std::io;
@@ -46,13 +47,25 @@ pub(super) fn read_markers(
 /// The offset up to which `stream` is applied, from the HGETALL of one marker.
 pub(super) fn parse_marker(reply: RespValue, stream: &str) -> io::Result<Option<u64>> {
     let reply = successful(reply)?;
-    let ranges =
-        reply.as_items().unwrap_or_default().as_chunks::<2>().0.iter().filter_map(|pair| {
-            pair[0].as_bytes()?.strip_prefix(stream.as_bytes())?.strip_prefix(b":")?;
-            let (first, end) = str::from_utf8(pair[1].as_bytes()?).ok()?.split_once('-')?;
-            Some((first.parse().ok()?, end.parse().ok()?))
-        });
+    let pairs = reply.as_items().unwrap_or_default().as_chunks::<2>().0;
+    let is_of_other_copy = |pair: &[RespValue; 2]| {
+        let both = pair[0].as_bytes().and_then(|it| copy_of(it)).zip(copy_of(stream.as_bytes()));
+        both.is_some_and(|(found, own)| found != own)
+    };
+    if pairs.iter().any(is_of_other_copy) {
+        return Err(diverged("commands of an earlier copy have arrived from another node"));
+    }
+    let ranges = pairs.iter().filter_map(|pair| {
+        pair[0].as_bytes()?.strip_prefix(stream.as_bytes())?.strip_prefix(b":")?;
+        let (first, end) = str::from_utf8(pair[1].as_bytes()?).ok()?.split_once('-')?;
+        Some((first.parse().ok()?, end.parse().ok()?))
+    });
     applied_end(ranges.collect())
+}
+
+/// The number of the copy, in a stream of `--follow` or in a field of it.
+fn copy_of(name: &[u8]) -> Option<u64> {
+    str::from_utf8(name).ok()?.split_once('.')?.0.parse().ok()
 }
 
 fn applied_end(mut ranges: Vec<(u64, u64)>) -> io::Result<Option<u64>> {
@@ -95,5 +108,16 @@ mod tests {
     fn overlapping_attempts_are_a_duplicate() {
         assert_eq!(applied_end(vec![(100, 150), (0, 100)]).unwrap(), Some(150));
         assert!(applied_end(vec![(100, 150), (0, 120)]).is_err());
+    }
+
+    #[test]
+    fn field_of_an_earlier_copy_is_a_duplicate_and_one_of_another_shard_is_not() {
+        let parse = |fields: &[&'static str]| {
+            let texts = fields.iter().flat_map(|field| [*field, "0-9"]);
+            let items = texts.map(|text| RespValue::Bulk(Bytes::from_static(text.as_bytes())));
+            parse_marker(RespValue::Array(items.collect()), "2.0")
+        };
+        assert_eq!(parse(&["owner", "2.1:ab", "2.0:cd"]).unwrap(), Some(9));
+        assert!(parse(&["1.0:ab", "2.0:cd"]).is_err());
     }
 }

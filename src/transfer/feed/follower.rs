@@ -44,6 +44,10 @@ const QUIET_TIME: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The cluster's time may fall behind the last round by so much. Beyond that, rounds would be misdated,
+/// and lack the keys that had looked expired.
+const CLOCK_STEP_MAX: Duration = Duration::from_secs(5);
+
 /// The most large keys that are named.
 const NAMED_MAX: usize = 100;
 
@@ -90,6 +94,8 @@ pub struct Follower<'a> {
     stop: &'a StopRequest,
     /// The sink has every write that was acknowledged before this.
     synced_at: Option<Instant>,
+    /// The latest of the cluster's times since the base.
+    time_max: Duration,
     /// What has been said once: large keys, and the cluster's current warnings.
     named: BTreeSet<String>,
     warnings: Vec<Vec<u8>>,
@@ -104,7 +110,7 @@ impl<'a> Follower<'a> {
         report: &'a mut TransferReport,
     ) -> Follower<'a> {
         let run = fastrand::u32(..);
-        let (synced_at, named, warnings) = Default::default();
+        let (synced_at, time_max, named, warnings) = Default::default();
         Follower {
             cluster,
             sink,
@@ -115,6 +121,7 @@ impl<'a> Follower<'a> {
             pause_max: PAUSE_MAX,
             stop,
             synced_at,
+            time_max,
             named,
             warnings,
         }
@@ -168,6 +175,7 @@ impl<'a> Follower<'a> {
         })?;
         let feed = &mut FeedConnection::new(Box::new(node), self.kind, self.run);
         let start = self.retry(&mut |_| feed.begin_base())?;
+        self.time_max = start.time();
         self.report.reset_counts();
         self.report.begin_step(Some(start.keys));
         self.sink.store_base(feed, start, self.report).map_err(|why| match Setback::of(&why) {
@@ -197,6 +205,10 @@ impl<'a> Follower<'a> {
 
     fn store_round(&mut self, feed: &mut FeedConnection) -> io::Result<RoundSummary> {
         let start = feed.begin_round()?;
+        if start.time() + CLOCK_STEP_MAX < self.time_max {
+            return Err(Setback::Break("the cluster's clock has gone back".into()).into());
+        }
+        self.time_max = self.time_max.max(start.time());
         for warning in start.catalog.warnings.iter().filter(|it| !self.warnings.contains(it)) {
             self.report.notice(&format!("warning: {}", printable(warning)));
         }

@@ -518,3 +518,14 @@ fn target_keeps_the_writes_of_a_lost_region_and_a_cut_over_fails_without_them() 
     let (status, output) = cluster.tool(4, &["export", url, "--allow-stale"]);
     assert!(status.success() && output.contains("may be missing"), "{output}");
 }
+
+#[test]
+fn export_begins_again_when_the_clock_of_the_cluster_is_set_back() {
+    let (redis, cluster) =
+        (Redis::start(""), Cluster::with(Options::new(1, 1, 1, 1).on_machines()));
+    cluster.machine(1).set_clock_offset_s(3_600);
+    let exporter = Follower::start(&cluster, &["export", &redis.url()]);
+    cluster.machine(1).set_clock_offset_s(0);
+    exporter.await_output("the cluster's clock has gone back");
+    write_and_await(&cluster, 1, "SET session alice", &redis.url());
+}

@@ -329,3 +329,18 @@ fn keyspaces_return_with_their_further_prefixes_whatever_their_order() {
     assert_eq!(ask(&mut copy.client(1), "MGET lock:x lock-signal:a lock:a"), "1 2 3");
     run_all(&mut copy.client(1), "RENAME jobs:a queue:a\nRENAME queue:a queue:b");
 }
+
+#[test]
+fn hash_whose_fields_have_expired_since_the_backup_replaces_no_key() {
+    let (cluster, (_dir, file)) = (Cluster::start(1, 1, 1, 1), place());
+    let mut client = cluster.client(1);
+    run_all(&mut client, "HSET cart f old\nHSET timer f 1\nHPEXPIRE cart 3000 FIELDS 1 f");
+    succeed(&cluster, &["backup", &file]);
+    run_all(&mut client, "HSET cart f new\nHPEXPIRE timer 3000 FIELDS 1 f");
+    until("the deadline has passed", WITHIN, || match ask(&mut client, "HGET timer f") {
+        value if value == "1" => Err(value),
+        _ => Ok(()),
+    });
+    succeed(&cluster, &["restore", &file, "--prefix", "cart", "--overwrite"]);
+    assert_eq!(ask(&mut client, "HGET cart f"), "new");
+}
