@@ -530,7 +530,7 @@ impl Gossip {
 
     fn update_time(&mut self, now: MonotonicMs, wall: UnixMs, out: &mut Vec<Effect>) {
         self.last_wall = (now, wall);
-        out.extend(self.time.update(now, wall, self.members.is_empty()).map(Effect::TimeChanged));
+        out.extend(self.time.update(now, wall, self.members.len()).map(Effect::TimeChanged));
     }
 
     fn on_rumour(&mut self, rumour: &Rumour, now: MonotonicMs, out: &mut Vec<Effect>) {
@@ -659,6 +659,7 @@ impl Gossip {
         member.region == 0
             || self.members.len() > self.options.broadcast_max
             || !member.suspects.is_empty()
+            || self.time.is_disputed_by(member.node)
             || self.members.iter().any(|other| other.state != MemberState::Alive)
             || self.version.counter.is_multiple_of(ROUNDS_PER_REMOTE_RUMOUR)
     }
@@ -732,6 +733,15 @@ impl Gossip {
     /// Records the latest timestamp in the log of a starting node. The time cannot be before it.
     pub fn set_log_end(&mut self, log_end: UnixMs) {
         self.time.set_log_end(log_end);
+    }
+
+    /// Whether every member's heartbeats are overdue. If this node is cut off, it knows so before the
+    /// others suspect it.
+    pub fn is_isolated(&self, now: MonotonicMs) -> bool {
+        let is_overdue = |member: &GossipMember| {
+            member.direct.silence_ms(now) > member.direct.expected_ms() + 2 * self.options.round_ms
+        };
+        !self.members.is_empty() && self.members.iter().all(is_overdue)
     }
 
     /// How many members' wall clocks this node hears.

@@ -16,6 +16,10 @@
 //! takes the time that most clocks have reached. If it hears only one peer, a clock that the running
 //! cluster has confirmed wins over its own. Later, such a clock does so only if its node hears a third.
 //!
+//! The clocks of one site may share a time service. So a side without most members steps far only to
+//! a time that a peer has already. Two equal sides that disagree take the time of the one that has run
+//! longer.
+//!
 //! All times here are offsets from this node's monotonic clock, in milliseconds.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -40,6 +44,9 @@ pub const DECIDING_PEERS: usize = 2;
 
 /// How long a node waits for those clocks after a suspension.
 const DOUBT_MS_MAX: u64 = 3_000;
+
+/// Nodes whose counts of heartbeats differ by up to this have started together.
+const SAME_AGE_ROUNDS: u64 = 25;
 
 /// This node's heartbeats whose echo it can date.
 const SENT_MAX: usize = 64;
@@ -69,9 +76,17 @@ struct PeerClock {
     is_confirmed: bool,
     /// Whether the peer hears a member other than this node.
     hears_third: bool,
+    /// How many heartbeats its process has sent.
+    rounds: u64,
 }
 
 impl PeerClock {
+    /// Whether the clock certainly disagrees with `time`.
+    fn contradicts(&self, time: i64) -> bool {
+        self.low > time + AGREEMENT_MS as i64
+            || self.high.is_some_and(|high| high < time - AGREEMENT_MS as i64)
+    }
+
     /// The upper bound. A clock that cannot be told from `own` counts as equal to it, so that the
     /// time returns to that exactly.
     fn high_beside(&self, own: i64) -> i64 {
@@ -139,7 +154,8 @@ impl MajorityTime {
             let is_suspect = message.suspects.iter().any(|suspect| suspect.node == it.node);
             ![me, peer].contains(&it.node) && !it.left && !is_suspect
         });
-        let clock = PeerClock { low, high, heard_at: now, is_skewed, is_confirmed, hears_third };
+        let (heard_at, rounds) = (now, message.version.counter);
+        let clock = PeerClock { low, high, heard_at, is_skewed, is_confirmed, hears_third, rounds };
         self.peers.insert(peer, clock);
     }
 
@@ -160,6 +176,13 @@ impl MajorityTime {
             self.doubted_until = MonotonicMs(0);
         }
         now < self.doubted_until
+    }
+
+    /// Whether the clock of `peer` seems to disagree with this node's time. The peer may then need
+    /// an echo, to tell that from a slow link.
+    pub(crate) fn is_disputed_by(&self, peer: NodeId) -> bool {
+        let Some(TimeSource::Monotonic(time)) = self.source else { return false };
+        self.peers.get(&peer).is_some_and(|clock| clock.low.abs_diff(time) > AGREEMENT_MS)
     }
 
     /// How many peers' clocks count.
@@ -192,24 +215,27 @@ impl MajorityTime {
             && self.correction_ms(now, wall).unsigned_abs() <= AGREEMENT_MS
     }
 
-    /// Re-evaluates the time. Returns its source if that has changed. `is_single`: whether the
-    /// cluster has no other member.
+    /// Re-evaluates the time. Returns its source if that has changed. The cluster has
+    /// `others` members besides this node.
     pub(crate) fn update(
         &mut self,
         now: MonotonicMs,
         wall: UnixMs,
-        is_single: bool,
+        others: usize,
     ) -> Option<TimeSource> {
         let own = offset_of(wall, now);
         self.disputed_since.take_if(|_| self.peers.is_empty());
         let can_break_tie = self.peers.len() > 1 || self.peers.values().any(|it| it.is_confirmed);
         let source = match self.source {
-            _ if is_single => TimeSource::WallClock,
+            _ if others == 0 => TimeSource::WallClock,
             Some(TimeSource::WallClock) => TimeSource::Monotonic(own),
             _ if self.peers.is_empty() => return None,
             None => TimeSource::Monotonic(self.pick(own, now)),
             Some(_) if self.is_tie && can_break_tie => TimeSource::Monotonic(self.pick(own, now)),
-            Some(TimeSource::Monotonic(time)) => TimeSource::Monotonic(self.step(time, own, now)),
+            Some(TimeSource::Monotonic(time)) => TimeSource::Monotonic(
+                self.time_of_elder_side(time, own)
+                    .unwrap_or_else(|| self.step(time, own, others, now)),
+            ),
         };
         (self.source.replace(source) != Some(source)).then_some(source)
     }
@@ -236,8 +262,29 @@ impl MajorityTime {
         }
     }
 
+    /// The time of other nodes, if no majority of the clocks decides between that and `time`, and
+    /// those have run longer. Of two sides that have started together, the earlier time wins.
+    fn time_of_elder_side(&self, time: i64, own: i64) -> Option<i64> {
+        let confirmed = || self.peers.values().filter(|peer| peer.is_confirmed);
+        let rival = confirmed().filter(|it| it.contradicts(time)).max_by_key(|it| it.rounds)?;
+        let own_rounds = self.sent.back().filter(|_| own.abs_diff(time) <= AGREEMENT_MS);
+        let allies = confirmed().filter(|it| it.low.abs_diff(time) <= AGREEMENT_MS);
+        let rounds = allies.map(|it| it.rounds).chain(own_rounds.map(|it| it.0.counter)).max();
+        let is_elder =
+            rounds.is_none_or(|rounds| match rounds.abs_diff(rival.rounds) <= SAME_AGE_ROUNDS {
+                true => rival.low < time,
+                false => rival.rounds > rounds,
+            });
+        let is_possible = |time: i64| {
+            self.nearest(time, own, self.majority(), MonotonicMs(0)).abs_diff(time) <= AGREEMENT_MS
+        };
+        // Of two or three clocks, one may be wrong by itself.
+        (self.peers.len() > DECIDING_PEERS && is_elder && is_possible(rival.low))
+            .then_some(rival.low)
+    }
+
     /// The time of a running node that was `time`.
-    fn step(&mut self, time: i64, own: i64, now: MonotonicMs) -> i64 {
+    fn step(&mut self, time: i64, own: i64, others: usize, now: MonotonicMs) -> i64 {
         let own = self.overruled(own).unwrap_or(own);
         let (any_age, all) = (MonotonicMs(0), self.peers.len() + 1);
         let is_far = |to: i64| to.abs_diff(time) > AGREEMENT_MS;
@@ -245,6 +292,14 @@ impl MajorityTime {
         if !is_far(wanted) {
             self.disputed_since = None;
             return if wanted.abs_diff(time) > ROUNDING_MS { wanted } else { time };
+        }
+        let has_it = |peer: &PeerClock| peer.is_confirmed && !peer.contradicts(wanted);
+        let most_members = others.div_ceil(2) + 1;
+        if !is_far(self.nearest(time, own, most_members, any_age))
+            && !self.peers.values().any(has_it)
+        {
+            self.disputed_since = None;
+            return time;
         }
         let recheck_at = MonotonicMs(self.disputed_since.get_or_insert(now).0 + RECHECK_AFTER_MS);
         // A machine that was suspended must not run on with its old time.
@@ -304,6 +359,7 @@ mod tests {
         peers_say_skewed: bool,
         peers_say_confirmed: bool,
         peers_hear_third: bool,
+        unheard_members: usize,
     }
 
     fn wall_at(now: u64, error: i64) -> UnixMs {
@@ -340,15 +396,16 @@ mod tests {
 
         /// Returns the error of the node's time; `None` while it follows its wall clock.
         fn run(&mut self, rounds: usize, own: i64, peers: &[i64]) -> Option<i64> {
+            let others = peers.len().max(1) + self.unheard_members;
             for _ in 0..rounds {
                 let version = HeartbeatVersion { generation: 1, counter: self.now / 200 };
                 self.time.on_sent(version, MonotonicMs(self.now));
                 self.now += 200;
                 let (now, wall) = (MonotonicMs(self.now), wall_at(self.now, own));
-                self.time.update(now, wall, false);
+                self.time.update(now, wall, others);
                 for (peer, error) in (1..).zip(peers) {
                     self.hear(peer, wall_at(self.now, error - self.delay_ms as i64));
-                    self.time.update(now, wall, false);
+                    self.time.update(now, wall, others);
                 }
             }
             match self.time.source? {
@@ -374,8 +431,16 @@ mod tests {
         assert_eq!(rig.run(50, HOUR, &[]), Some(0));
         let (now, wall) = (MonotonicMs(rig.now), wall_at(rig.now, HOUR));
         assert_eq!(rig.time.correction_ms(now, wall), -HOUR);
-        assert_eq!(rig.time.update(now, wall, true), Some(TimeSource::WallClock));
+        assert_eq!(rig.time.update(now, wall, 0), Some(TimeSource::WallClock));
         assert_eq!(rig.run(50, 0, &[-HOUR]), Some(0), "a joiner does not outvote it");
+    }
+
+    #[test]
+    fn side_without_most_members_steps_only_to_the_time_of_a_peer() {
+        let mut rig = Rig { unheard_members: 3, ..Rig::running(2) };
+        assert_eq!(rig.run(20, HOUR, &[HOUR, HOUR]), Some(0));
+        rig.peers_say_confirmed = true;
+        assert_eq!(rig.run(20, HOUR, &[HOUR, HOUR]), Some(HOUR));
     }
 
     #[test]
@@ -481,7 +546,7 @@ mod tests {
             rig.time.set_log_end(UnixMs(words[0]));
             for word in words {
                 rig.hear(word as u16 % 4, UnixMs(word >> (word % 64)));
-                rig.time.update(MonotonicMs(rig.now), UnixMs(!word), false);
+                rig.time.update(MonotonicMs(rig.now), UnixMs(!word), 2);
             }
         }
     }

@@ -3,6 +3,7 @@
 //! Heartbeats and ticks run on the gossip thread, so that a busy runtime delays neither.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::common::clock;
@@ -73,6 +74,7 @@ impl Node {
                     && !self.replication.supports(peer, Capability::MajorityTime);
                 self.cluster.set_clock_skewed(peer, yields);
             }
+            self.cluster.is_isolated.store(gossip.is_isolated(now), Ordering::Release);
             is_time_in_doubt = gossip.is_time_in_doubt(now);
         });
         if is_time_in_doubt {

@@ -93,6 +93,8 @@ pub struct Cluster {
     pub(crate) has_much_damage: AtomicBool,
     /// Whether it is about to drop unreadable keys, and to recover their vnodes.
     pub(super) is_dropping_keys: AtomicBool,
+    /// Whether it has lately heard no member, so that the others may have replaced it.
+    pub(super) is_isolated: AtomicBool,
     pub(super) histories: HistoryCheck,
     /// Whether the disks of this node and its peers answer in time.
     pub disk: SharedDiskState,
@@ -140,6 +142,7 @@ impl Cluster {
             is_building_indexes: AtomicBool::new(false),
             has_much_damage: AtomicBool::new(false),
             is_dropping_keys: AtomicBool::new(false),
+            is_isolated: AtomicBool::new(false),
             histories: HistoryCheck::new(node_state, id, &nodes),
             disk: SharedDiskState::default(),
             advertised: AdvertisedAddresses::new(id, client_address),

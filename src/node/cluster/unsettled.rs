@@ -217,8 +217,10 @@ impl Cluster {
     pub(crate) fn can_serve(&self, vnode: VnodeId, needs: Proofs) -> bool {
         let UnsettledVnodes { vnodes, is_under_repair, writers, .. } = &self.unsettled;
         let is_in_order = || !is_under_repair.load(Ordering::Acquire) && !writers.is_out_of_order();
-        let is_linked =
-            || self.routes.keepers(vnode).all(|it| self.routes.reachability(it).is_linked());
+        let is_linked = || {
+            self.routes.keepers(vnode).all(|it| self.routes.reachability(it).is_linked())
+                && !self.may_be_cut_off(vnode)
+        };
         Proofs::from_bits(vnodes[vnode.index()].load(Ordering::Acquire))
             .and_if(needs.covers(Proofs::IN_ORDER) && is_in_order(), Proofs::IN_ORDER)
             .and_if(needs.covers(Proofs::LINKED) && is_linked(), Proofs::LINKED)
@@ -251,6 +253,13 @@ impl Cluster {
     pub(crate) fn may_have_second_coordinator(&self, vnode: VnodeId) -> bool {
         let mut replicas = self.routes.replicas(vnode).iter();
         replicas.any(|&it| !self.routes.reachability(it).is_linked() && !self.is_confirmed_dead(it))
+            || self.may_be_cut_off(vnode)
+    }
+
+    /// Whether the links to the other replicas may have failed unnoticed. At W=1, this node would
+    /// write all the same.
+    fn may_be_cut_off(&self, vnode: VnodeId) -> bool {
+        self.is_isolated.load(Ordering::Acquire) && self.strictest_at(vnode).w > 1
     }
 
     /// The flags of a quorum round's checks in `vnode`. Only a coordinator runs transactions, and no

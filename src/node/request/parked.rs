@@ -1,6 +1,6 @@
 //! Parked requests, which wait for cold values on disk, for backpressure to ease
-//! ([`crate::replication::backpressure`]), for a blocking thread ([`super::offload`]), or for an
-//! [expiry check](super::expiry_check).
+//! ([`crate::replication::backpressure`]), for a blocking thread ([`super::offload`]), or for a
+//! [staleness check](super::staleness_check).
 //!
 //! A command that touches a cold value has no effect (see [`kvorum_value::view::ColdMisses`]): the
 //! node loads the value and runs it again. A value in the page cache is loaded at once. Otherwise
@@ -50,9 +50,9 @@ use kvorum_value::mutation::Mutation;
 
 use super::Executor;
 use super::admission::{refuse, reply_refused};
-use super::expiry_check::{ExpiryCheck, UNCHECKED_ERROR, needs_check};
 use super::router::Router;
 use super::scheduler::Scheduler;
+use super::staleness_check::{StalenessCheck, UNCHECKED_ERROR, needs_check};
 use super::txn::busy_script::{BusyStatus, POLL_INTERVAL, is_script};
 
 /// The pause before a request that has found a slot locked is run again.
@@ -76,7 +76,7 @@ struct ParkedRequest {
     busy_error: Mutex<Option<&'static str>>,
     /// Its wait for a locked slot counts from here, or each request in a queue would wait in turn.
     parked_at: MonotonicMs,
-    expiry_check: Mutex<ExpiryCheck>,
+    staleness_check: Mutex<StalenessCheck>,
     pub(crate) reply_to: Mutex<Option<ReplyTo>>,
 }
 
@@ -262,7 +262,7 @@ impl Scheduler {
             routing_ms: self.local.routing_deadline(batch, request.size()).since(batch.monotonic),
             busy_error: Mutex::new(None),
             parked_at: batch.monotonic,
-            expiry_check: Mutex::default(),
+            staleness_check: Mutex::default(),
             reply_to: Mutex::new(Some(reply_to)),
         });
         if self.local.parked.enqueue(&parked) {
@@ -341,7 +341,7 @@ impl Scheduler {
         if let Some(busy) = *parked.busy_error.lock() {
             return refuse(batch, &parked.request, deferred.reply_to, busy);
         }
-        let mut check = std::mem::take(&mut *parked.expiry_check.lock());
+        let mut check = std::mem::take(&mut *parked.staleness_check.lock());
         if check.has_failed {
             self.coordinator.metrics.tryagain.bump();
             let error = error_reply(UNCHECKED_ERROR);
@@ -351,7 +351,7 @@ impl Scheduler {
             check.begin(&self.coordinator, batch, VnodeRequest { request, vnode: parked.vnode })
         };
         if !self.local.role.is_group() && parked.request.with(begin_check) {
-            *parked.expiry_check.lock() = check;
+            *parked.staleness_check.lock() = check;
             *parked.reply_to.lock() = Some(deferred.reply_to);
             return;
         }
@@ -500,12 +500,12 @@ impl Scheduler {
                 && let Some(this) = self.this.upgrade()
             {
                 spawn(async move {
-                    let mut check = std::mem::take(&mut *parked.expiry_check.lock());
+                    let mut check = std::mem::take(&mut *parked.staleness_check.lock());
                     match check.is_running() {
                         true => check.finish().await,
                         false => sleep(Duration::from_millis(LOCKED_PAUSE_MS)).await,
                     }
-                    *parked.expiry_check.lock() = check;
+                    *parked.staleness_check.lock() = check;
                     this.spawn_resume(parked);
                 });
                 continue;

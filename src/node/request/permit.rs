@@ -18,8 +18,8 @@ use kvorum_coordinator::quorum::{Quorum, QuorumOverride};
 use kvorum_resp::reply::Reply;
 
 use super::admitted::{AdmittedRequest, RequestForm};
-use super::expiry_check::may_have_expired;
 use super::router::Router;
+use super::staleness_check::may_be_outdated;
 
 /// The admission of a request, which also holds for the next few that it [covers](Permit::covers).
 #[derive(Clone, Copy, Debug)]
@@ -29,8 +29,8 @@ pub(super) struct Permit {
     /// The version of the routes under which it holds for all keys. If there is none, `u64::MAX`.
     routes_version: u64,
     /// Instead, the version under which it holds for keys that need no
-    /// [expiry check](super::expiry_check). A separate field costs the common case nothing.
-    unexpired_version: Option<u64>,
+    /// [staleness check](super::staleness_check). A separate field costs the common case nothing.
+    unchecked_version: Option<u64>,
     quorum_override: QuorumOverride,
     pub(super) quorum: Quorum,
     /// How many nodes must have a write before it is acknowledged, and the contract's W.
@@ -136,7 +136,7 @@ impl Permit {
             && (routes.members() == 1 || routes.common_replica_set().is_some());
         let needs_precheck = plan.needs_quorum_round(writes);
         let can_precheck = writes && is_ring_wide && plan.needs_one_peer();
-        let checks_expiry =
+        let checks_keys =
             writes && !plan.effective.strict && !cluster.can_serve(vnode, Proofs::FOR_TTL);
         (plan.fallbacks.is_empty() && (!needs_precheck || can_precheck)).then(|| Permit {
             vnodes: if is_ring_wide {
@@ -144,8 +144,8 @@ impl Permit {
             } else {
                 (vnode, vnode)
             },
-            routes_version: if checks_expiry { u64::MAX } else { routes_version },
-            unexpired_version: checks_expiry.then_some(routes_version),
+            routes_version: if checks_keys { u64::MAX } else { routes_version },
+            unchecked_version: checks_keys.then_some(routes_version),
             quorum_override: request.quorum_override,
             quorum: cluster.quorum_for(request),
             w: (plan.effective.w, plan.contract_w),
@@ -171,7 +171,7 @@ impl Permit {
                 && cluster.can_serve(vnode, Proofs::FOR_PERMIT)
         };
         (self.routes_version == cluster.routes.version()
-            || self.covers_unexpired(router, keys, now))
+            || self.covers_unchecked(router, keys, now))
             && self.quorum_override == request.quorum_override
             && (self.allows_growth || !grows)
             && router.local.parked.is_idle()
@@ -181,11 +181,11 @@ impl Permit {
     }
 
     #[cold]
-    fn covers_unexpired(&self, router: &Router, keys: &[LocatedKey<'_>], now: UnixMs) -> bool {
-        self.unexpired_version == Some(router.cluster.routes.version())
+    fn covers_unchecked(&self, router: &Router, keys: &[LocatedKey<'_>], now: UnixMs) -> bool {
+        self.unchecked_version == Some(router.cluster.routes.version())
             && !keys
                 .iter()
-                .any(|one| may_have_expired(&router.coordinator, (one.vnode, one.key), now))
+                .any(|one| may_be_outdated(&router.coordinator, (one.vnode, one.key), now))
     }
 
     #[cold]

@@ -327,3 +327,38 @@ fn edited_or_copied_document_does_not_outlive_its_ttl_after_all_clocks_step_back
         assert_eq!(run(cluster, 1, "EXISTS doc copy renamed"), Value::Integer(0));
     });
 }
+
+#[test]
+fn two_equal_regions_keep_one_time_although_the_clocks_of_one_are_wrong() {
+    const EU: [usize; 3] = [1, 2, 3];
+    const US: [usize; 3] = [4, 5, 6];
+    simulate(|| {
+        for (offset_s, restarts) in [(HOUR_S, false), (-HOUR_S, true), (HOUR_S, true)] {
+            let options = Options::new(6, 3, 1, 2).regions("eu eu eu us us us");
+            let cluster = &mut Cluster::with(options.args("--vnodes 8 --home any"));
+            settle();
+            let (began, began_s) = (Instant::now(), time_s(cluster, 1));
+            let assert_times_are_right = |cluster: &Cluster| {
+                let now_s = began_s + began.elapsed().as_secs() as i64;
+                let errors_s = Vec::from_iter((1..=6).map(|node| time_s(cluster, node) - now_s));
+                assert!(errors_s.iter().all(|it| it.abs() <= 2), "{offset_s}: {errors_s:?}");
+            };
+            US.into_iter().for_each(|node| cluster.set_clock_offset_s(node, offset_s));
+            if restarts {
+                US.into_iter().for_each(|node| cluster.kill(node));
+                US.into_iter().for_each(|node| cluster.launch(node));
+                run(cluster, 4, "SET session alice EX 1800");
+            } else {
+                cluster.partition(&EU, &US);
+                settle();
+                run(cluster, 4, "SET session alice EX 1800");
+                assert_times_are_right(cluster);
+                cluster.heal();
+            }
+            settle();
+            assert_times_are_right(cluster);
+            assert_eq!(run(cluster, 1, "GET session"), Value::bulk("alice"), "{offset_s}");
+            assert!(is_named_by_status(cluster, 4), "{offset_s}");
+        }
+    });
+}

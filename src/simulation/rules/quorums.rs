@@ -360,3 +360,70 @@ fn no_node_calls_a_replaced_function_at_quorum() {
         (0..3).for_each(|_| replace_and_call());
     });
 }
+
+/// Its first write finds the others' backlog still on its way.
+#[test]
+fn coordinator_that_returns_from_an_outage_edits_no_stale_value() {
+    simulate(|| {
+        let script = "EVAL redis.call('APPEND',KEYS[1],1) 1 log";
+        for (command, is_stalled) in [("APPEND log 1", true), (script, false)] {
+            let cluster = &start(3, EVENTUAL, "");
+            run(cluster, 1, "SET log 0");
+            settle();
+            slow_down_links();
+            match is_stalled {
+                true => cluster.stall(&[1], &[2, 3]),
+                false => cluster.partition(&[1], &[2, 3]),
+            }
+            settle();
+            run_each(cluster, 2, 0..200, &format!("SET pad:# {}", random_text(50_000)));
+            run(cluster, 2, "APPEND log 2");
+            cluster.heal();
+            until("n1 runs the edit", WITHIN, || match try_run(cluster, 1, command).error_code() {
+                None | Some("UNCERTAIN") => Ok(()),
+                Some(code) => Err(code.to_owned()),
+            });
+            await_equal(cluster);
+            assert_eq!(run(cluster, 3, "GET log"), Value::bulk("021"), "{command}");
+        }
+    });
+}
+
+/// n3 reaches both n1 and n2, and each of those coordinates for its own clients.
+#[test]
+fn two_coordinators_behind_one_cut_link_keep_each_others_edits() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "");
+        cluster.partition(&[1], &[2]);
+        settle();
+        for len in 1..=6 {
+            assert_eq!(run(cluster, len as usize % 2 + 1, "APPEND log x"), Value::Integer(len));
+        }
+    });
+}
+
+/// Clients send an edit to n1 every 20 ms, while it has yet to notice that it is cut off.
+#[test]
+fn isolated_coordinator_stops_writing_before_it_can_have_a_successor() {
+    simulate(|| {
+        for delay_ms in [0, 70, 140] {
+            let cluster = &start(3, EVENTUAL, "");
+            run_each(cluster, 1, 0..150, "SET log:# 0");
+            settle();
+            thread::sleep(Duration::from_millis(delay_ms));
+            cluster.stall(&[1], &[2, 3]);
+            cluster.stall(&[2, 3], &[1]);
+            // A failover takes over a second.
+            thread::sleep(Duration::from_millis(800));
+            let mut clients = Vec::from_iter((0..150).map(|_| cluster.client(1)));
+            for (nth, client) in clients.iter_mut().enumerate() {
+                client.send(&["APPEND", &format!("log:{nth}"), "1"]).unwrap();
+                thread::sleep(Duration::from_millis(20));
+            }
+            for client in &mut clients {
+                let reply = client.receive().expect("a reply");
+                assert!(matches!(reply.error_code(), Some("TRYAGAIN" | "NOQUORUM")), "{reply:?}");
+            }
+        }
+    });
+}

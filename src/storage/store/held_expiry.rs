@@ -101,12 +101,6 @@ pub fn elapsed_ttl_of(keys: &VnodeRead<'_>, key: &[u8]) -> Option<UnixMs> {
     elapsed_ttl(keys.find(keys.seed.hash_key(key), key)?, keys.now)
 }
 
-/// Whether `key` has a TTL, elapsed or not.
-pub fn has_ttl(keys: &VnodeRead<'_>, key: &[u8]) -> bool {
-    let block = keys.find(keys.seed.hash_key(key), key);
-    block.is_some_and(|block| elapsed_ttl(block, UnixMs(u64::MAX)).is_some())
-}
-
 /// The approximate bytes of the held keys of `vnode`.
 pub fn held_size(store: &Store, vnode: VnodeId) -> usize {
     store.state(vnode).gc.held.size

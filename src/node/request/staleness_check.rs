@@ -1,18 +1,17 @@
-//! Expiry checks: a write to a key that looks expired first reads it from other replicas, if another
-//! coordinator may have extended its TTL.
+//! Staleness checks: a write at level `eventual` first reads its keys from other replicas, if another
+//! coordinator may have changed them. At level `quorum`, every write has such a round anyway.
 //!
-//! A write removes what has expired of its key, on all replicas. W of them have an acknowledged
-//! extension, so N−W+1 include one. At level `quorum`, every write has such a round anyway.
-//!
-//! APPEND, RENAME and others write the TTL that they see again. So while a replica is cut off from only
-//! some nodes, and may coordinate too, any TTL is checked. So are the keys that eviction or expiry
-//! then deletes without a proof.
+//! APPEND and others write the whole value again, and any write removes what has expired of its key. On
+//! a stale copy, they would undo an acknowledged write. W replicas have that, so N−W+1 include one.
 //!
 //! ```text
-//!  write ─► a replica is unlinked, or the vnode unsettled? ─► a TTL has elapsed? ─► parked
-//!                                                                                     │
-//!                          run on the merged key ◄── quorum read of each such key ◄───┘
+//!  write ─► the vnode is unsettled, or a replica may coordinate unseen? ─► parked
+//!              │ no                                                          ▲  │
+//!           a replica is dead, and a TTL has elapsed? ───────────────────────┘  │
+//!                            run on the merged key ◄── quorum read of each such key
 //! ```
+//!
+//! The keys that eviction or expiry deletes without a proof are checked too.
 //!
 //! Invariant: the write stays [parked](super::parked) during the check, so no later request for its
 //! keys overtakes it.
@@ -31,21 +30,21 @@ use kvorum_peer::message::forward::FwdStatus;
 use kvorum_resp::reply::Protocol;
 use kvorum_ring::database::Database;
 use kvorum_storage::store::cold_read::ReadMode;
-use kvorum_storage::store::held_expiry::{elapsed_ttl_of, has_ttl};
+use kvorum_storage::store::held_expiry::elapsed_ttl_of;
 use kvorum_storage::store::overflow::fetch::fetch_key;
 
 use super::Executor;
 use super::quorum::QuorumCoordinator;
 
 pub(super) const UNCHECKED_ERROR: &str =
-    "TRYAGAIN too few replicas confirmed in time that the key has expired, nothing was done";
+    "TRYAGAIN too few replicas confirmed in time that the key is current, nothing was done";
 
 /// A time that only the first check of a write has not covered.
 const LONG_AGO: UnixMs = UnixMs(1);
 
 /// The checks of one parked write.
 #[derive(Debug, Default)]
-pub(super) struct ExpiryCheck {
+pub(super) struct StalenessCheck {
     /// The TTLs that had elapsed by then have been checked.
     begun_at: UnixMs,
     reads: Vec<ReplicaRead>,
@@ -61,7 +60,7 @@ struct ReplicaRead {
     is_required: bool,
 }
 
-impl ExpiryCheck {
+impl StalenessCheck {
     /// Starts the reads that the write needs now. Returns whether there are any. May block.
     pub(super) fn begin(
         &mut self,
@@ -69,13 +68,13 @@ impl ExpiryCheck {
         batch: &mut Batch,
         task: VnodeRequest<'_, '_>,
     ) -> bool {
-        if !may_miss_extension(coordinator, task) {
+        if !may_miss_writes(coordinator, task) {
             return false;
         }
         let checked_until = std::mem::replace(&mut self.begun_at, batch.now);
         for key in coordinator.engine.keys_with_vnodes(task.request, task.vnode) {
-            let elapsed = elapsed_ttl(coordinator, key, batch.now, ReadMode::Blocking);
-            if elapsed.is_some_and(|at| at > checked_until) {
+            let since = in_doubt_since(coordinator, key, batch.now, ReadMode::Blocking);
+            if since.is_some_and(|at| at > checked_until) {
                 self.begin_read(coordinator, batch, key);
             }
         }
@@ -129,7 +128,7 @@ impl Executor {
         batch: &mut Batch,
         keys: impl IntoIterator<Item = (VnodeId, Vec<u8>)>,
     ) -> bool {
-        let mut check = ExpiryCheck::default();
+        let mut check = StalenessCheck::default();
         for (vnode, key) in keys {
             if self.cluster.may_have_second_coordinator(vnode)
                 && fetch_key(&self.engine.store, vnode, &key, ReadMode::Blocking).is_ok()
@@ -154,50 +153,43 @@ pub(super) fn needs_check(
     task: VnodeRequest<'_, '_>,
     now: UnixMs,
 ) -> bool {
-    may_miss_extension(coordinator, task)
+    may_miss_writes(coordinator, task)
         && (coordinator.engine.keys_with_vnodes(task.request, task.vnode))
-            .any(|key| may_have_expired(coordinator, key, now))
+            .any(|key| may_be_outdated(coordinator, key, now))
 }
 
-/// Whether a TTL of a key has elapsed, or only the disk could tell.
+/// Whether a key needs a check, or only the disk could tell.
 #[cold]
-pub(super) fn may_have_expired(
+pub(super) fn may_be_outdated(
     coordinator: &QuorumCoordinator,
     key: (VnodeId, &[u8]),
     now: UnixMs,
 ) -> bool {
-    elapsed_ttl(coordinator, key, now, ReadMode::CachedOnly).is_some()
+    in_doubt_since(coordinator, key, now, ReadMode::CachedOnly).is_some()
 }
 
-/// A key that cannot be read in this `mode` counts as having expired long ago. So does any with a TTL
-/// that a second coordinator may have changed.
-fn elapsed_ttl(
-    coordinator: &QuorumCoordinator,
+/// Since when a key has needed a check: the time at which its TTL has elapsed. For any key that
+/// another coordinator may have changed, or that cannot be read in this `mode`, that is long ago.
+fn in_doubt_since(
+    QuorumCoordinator { cluster, engine, .. }: &QuorumCoordinator,
     (vnode, key): (VnodeId, &[u8]),
     now: UnixMs,
     mode: ReadMode,
 ) -> Option<UnixMs> {
-    let store = &coordinator.engine.store;
-    match fetch_key(store, vnode, key, mode) {
-        // A write whose key is busy is parked, and then checked.
-        Ok(()) => {
-            let is_split = coordinator.cluster.may_have_second_coordinator(vnode);
-            store.read_unless_busy(
-                vnode,
-                now,
-                || None,
-                |keys| {
-                    elapsed_ttl_of(keys, key)
-                        .or_else(|| (is_split && has_ttl(keys, key)).then_some(LONG_AGO))
-                },
-            )
-        }
-        Err(_) => Some(UnixMs(0)),
+    if fetch_key(&engine.store, vnode, key, mode).is_err() {
+        return Some(UnixMs(0));
     }
+    let is_split = cluster.may_have_second_coordinator(vnode);
+    let is_behind = !cluster.is_settled(vnode);
+    // Without a second replica to ask, the write need not be parked.
+    let can_check = cluster.routes.route(vnode).eligible > 1;
+    // A write whose key is busy is parked, and then checked.
+    let elapsed = engine.store.read_unless_busy(vnode, now, || None, |it| elapsed_ttl_of(it, key));
+    elapsed.or(((is_split || is_behind) && can_check).then_some(LONG_AGO))
 }
 
-/// Whether a request is a write that would run on a copy which may lack an extension.
-fn may_miss_extension(coordinator: &QuorumCoordinator, task: VnodeRequest<'_, '_>) -> bool {
+/// Whether a request is a write that would run on a copy which may lack another coordinator's writes.
+fn may_miss_writes(coordinator: &QuorumCoordinator, task: VnodeRequest<'_, '_>) -> bool {
     let (QuorumCoordinator { cluster, engine, .. }, VnodeRequest { request, vnode }) =
         (coordinator, task);
     request.writes()
