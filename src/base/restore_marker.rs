@@ -24,6 +24,13 @@ pub const IMPORT_COMMAND: &str = "kvorum import SOURCE";
 /// The same for an import that follows its source.
 pub const FOLLOW_COMMAND: &str = "kvorum import SOURCE --follow";
 
+/// Whether `name` is that hash, or the one of a keyspace or a slot: `PREFIXkvorum:import:{tag}`.
+pub fn is_follow_marker(name: &[u8]) -> bool {
+    let before_tag = || name.rsplitn(2, |&byte| byte == b'{').nth(1)?.strip_suffix(b":");
+    let untagged = name.ends_with(b"}").then(before_tag).flatten().unwrap_or(name);
+    untagged.ends_with(FOLLOW_MARKER.as_bytes())
+}
+
 /// The command in a value of the hash, safe to print.
 pub fn finishing_command(value: &[u8]) -> String {
     const SIZE_MAX: usize = 4_096;
@@ -39,4 +46,19 @@ pub fn incomplete_key(value: &[u8]) -> Option<(u64, &[u8])> {
     let second_line = value.splitn(2, |&byte| byte == b'\n').nth(1)?;
     let mut words = second_line.splitn(2, |&byte| byte == b' ');
     str::from_utf8(words.next()?).ok()?.parse().ok().zip(words.next())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markers_of_keyspaces_and_slots_are_recognized() {
+        for name in ["kvorum:import", "a:kvorum:import", "kvorum:import:{7}", "{a}kvorum:import"] {
+            assert!(is_follow_marker(name.as_bytes()), "{name}");
+        }
+        for name in ["kvorum:import:7", "user:{7}", "}"] {
+            assert!(!is_follow_marker(name.as_bytes()), "{name}");
+        }
+    }
 }

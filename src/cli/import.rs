@@ -12,6 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use kvorum_transfer::file::{Destination, import_path};
 use kvorum_transfer::follow::follow;
 use kvorum_transfer::live::copy_once;
+use kvorum_transfer::region_lag::await_regions;
 use kvorum_transfer::report::TransferReport;
 use kvorum_transfer::source::LiveServer;
 use kvorum_transfer::stop_request::StopRequest;
@@ -150,6 +151,7 @@ fn import_once(
         None => import_path(path, destination, report)?,
     }
     if let Destination::Cluster(cluster) = destination {
+        await_regions(cluster, report)?;
         cluster.end_import(report);
     }
     print_result(&report.summary(if is_dry_run { "would import" } else { "imported" }));

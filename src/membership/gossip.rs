@@ -182,6 +182,8 @@ struct GossipMember {
     silent: bool,
     /// Heartbeats since it was last silent.
     heartbeats: u8,
+    /// How many of this node's heartbeats it lacked, by the rumours in its last one.
+    missed: u64,
     /// Its address refused a connection, and there was no heartbeat or connection since.
     refused: bool,
     /// When it was linked, if it is in another region and its heartbeats have yet to follow.
@@ -228,6 +230,7 @@ impl GossipMember {
             any_source: PhiAccrualDetector::new(options.detector, intervals.any_source_ms, now),
             silent: false,
             heartbeats: 0,
+            missed: 0,
             refused: false,
             linked_at: None,
             report: None,
@@ -517,6 +520,10 @@ impl Gossip {
         member.report = Some(message.own);
         member.suspects.clone_from(&message.suspects);
         member.clock_skewed = message.clock_skewed;
+        let echo = message.rumours.iter().find(|rumour| rumour.node == self.me);
+        let echo = echo.filter(|it| it.version.generation == self.version.generation);
+        member.missed =
+            echo.map_or(0, |it| self.version.counter.saturating_sub(it.version.counter));
         // The time is set before the member counts as alive, so no quorum precedes it.
         self.time.on_heartbeat((self.me, node), message, now);
         self.update_time(now, wall, out);
@@ -735,11 +742,14 @@ impl Gossip {
         self.time.set_log_end(log_end);
     }
 
-    /// Whether every member's heartbeats are overdue. If this node is cut off, it knows so before the
-    /// others suspect it.
+    /// Whether heartbeats are overdue from or at every member. If this node is cut off, it knows so
+    /// before the others suspect it.
     pub fn is_isolated(&self, now: MonotonicMs) -> bool {
         let is_overdue = |member: &GossipMember| {
-            member.direct.silence_ms(now) > member.direct.expected_ms() + 2 * self.options.round_ms
+            let round_ms = self.options.round_ms;
+            let silence_ms =
+                member.direct.silence_ms(now).max(member.missed.saturating_mul(round_ms));
+            silence_ms > member.direct.expected_ms() + 2 * round_ms
         };
         !self.members.is_empty() && self.members.iter().all(is_overdue)
     }

@@ -523,3 +523,32 @@ fn restore_of_missing_keys_undoes_no_write_between_their_parts() {
         }
     });
 }
+
+#[test]
+fn import_fails_if_a_failover_has_lost_acknowledged_keys() {
+    simulate(|| {
+        let cluster = &mut Cluster::with(Options::new(2, 2, 1, 1).together().args("--vnodes 8"));
+        let fill = "for i = 1, 4000 do redis.call('SET', i, ARGV[1]) end";
+        let value = String::from_iter((0..1_000).map(|_| fastrand::alphanumeric()));
+        assert_eq!(cluster.client(1).call(&["EVAL", fill, "0", &value]).unwrap(), Value::Nil);
+        let mut rdb = NamedTempFile::new().unwrap();
+        export_cluster(&discover(cluster, 1), Dialect::Redis, &mut rdb, &mut new_report()).unwrap();
+        run(cluster, 1, "FLUSHALL");
+        run(cluster, 1, "WAIT 1 0");
+        set_client_round_trip(ROUND_TRIP);
+        let (target, path) = (discover(cluster, 1), rdb.path());
+        let import = |target| import_path(path, Destination::Cluster(&target), &mut new_report());
+        cluster.stall(&[1], &[2]);
+        let outcome = thread::scope(|scope| {
+            let tool = scope.spawn(move || import(target));
+            let mut client = cluster.client(1);
+            while client.run("EXISTS 1 2 3 4 5 6 7 8").unwrap() == Value::Integer(0) {}
+            cluster.kill(1);
+            tool.join().unwrap()
+        });
+        let why = outcome.expect_err("n2 lacks the first keys").to_string();
+        assert!(why.contains("is gone after a failure"), "{why}");
+        import(discover(cluster, 2)).unwrap();
+        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(4_000));
+    });
+}

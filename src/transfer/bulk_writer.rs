@@ -12,6 +12,7 @@ use kvorum_resp::value::RespValue;
 
 use super::connection::{Requester, set_write_deadline};
 use super::key_write::{KeyWrite, WriteMode, WriteOutcome};
+use super::recent_keys::{BatchSample, RecentKeys};
 use super::target::{TargetCluster, diverged};
 use super::write_deadline::WriteDeadline;
 use super::{describe_key, printable};
@@ -68,12 +69,13 @@ pub(super) struct BulkWriter<'t> {
     filling: WriteBatch,
     /// Whether commands will be replayed on the keys, which a late plain request would undo.
     pub(super) precedes_replay: bool,
+    pub(super) recent: RecentKeys,
 }
 
 impl<'t> BulkWriter<'t> {
     pub(super) fn new(target: &'t TargetCluster) -> BulkWriter<'t> {
-        let (channels, filling) = Default::default();
-        BulkWriter { target, channels, next: 0, filling, precedes_replay: false }
+        let (channels, filling, recent) = Default::default();
+        BulkWriter { target, channels, next: 0, filling, precedes_replay: false, recent }
     }
 
     /// Queues an idempotent request whose first argument is its key.
@@ -101,8 +103,10 @@ impl<'t> BulkWriter<'t> {
     /// Waits until all writes are acknowledged.
     pub(super) fn drain(&mut self) -> io::Result<()> {
         self.send_batch()?;
-        let (target, precedes_replay) = (self.target, self.precedes_replay);
-        self.channels.iter_mut().try_for_each(|channel| channel.settle(target, precedes_replay))
+        for channel in &mut self.channels {
+            channel.settle(self.target, self.precedes_replay, &mut self.recent)?;
+        }
+        self.recent.check(self.target, true)
     }
 
     /// Takes the keys that were found to exist.
@@ -116,7 +120,8 @@ impl<'t> BulkWriter<'t> {
         }
         let channel = &mut self.channels[self.next];
         self.next = (self.next + 1) % CONNECTIONS;
-        channel.settle(self.target, self.precedes_replay)?;
+        channel.settle(self.target, self.precedes_replay, &mut self.recent)?;
+        self.recent.check(self.target, false)?;
         let database = self.filling.database;
         let next = WriteBatch { database, ..WriteBatch::default() };
         channel.in_flight = mem::replace(&mut self.filling, next);
@@ -159,7 +164,12 @@ impl WriteChannel {
     }
 
     /// Waits until the batch in flight is applied, and leaves it empty.
-    fn settle(&mut self, target: &TargetCluster, precedes_replay: bool) -> io::Result<()> {
+    fn settle(
+        &mut self,
+        target: &TargetCluster,
+        precedes_replay: bool,
+        recent: &mut RecentKeys,
+    ) -> io::Result<()> {
         let timer = target.retry_timer();
         while !self.in_flight.writes.is_empty() {
             self.connection.iter_mut().for_each(|it| {
@@ -169,11 +179,17 @@ impl WriteChannel {
                 return Err(io::Error::other(format!("SELECT: {}", printable(&text))));
             }
             let (database, mut reason, mut doubt) = (self.in_flight.database, String::new(), None);
+            let (mut sample, now_ms) = (BatchSample::default(), target.clock.now_ms());
             for mut write in mem::take(&mut self.in_flight.writes) {
                 let deadline = self.deadline.filter(|_| matches!(write, QueuedWrite::Key(_)));
                 let outcome = WriteOutcome::of(self.receive(), deadline, target);
                 let why = match &outcome {
-                    WriteOutcome::Written => continue,
+                    WriteOutcome::Written => {
+                        if let QueuedWrite::Key(write) = write {
+                            sample.add(write.key, now_ms);
+                        }
+                        continue;
+                    }
                     WriteOutcome::Declined => {
                         if let QueuedWrite::Key(write) = write {
                             let is_compared = write.mode == WriteMode::IfAbsentOrEqual;
@@ -203,6 +219,7 @@ impl WriteChannel {
                 }
                 self.in_flight.writes.push(write);
             }
+            recent.on_replies(sample, !self.in_flight.writes.is_empty());
             if !self.in_flight.writes.is_empty() {
                 doubt.into_iter().for_each(WriteDeadline::wait_out);
                 timer.wait(io::Error::other(reason))?;

@@ -245,11 +245,11 @@ impl FileImport<'_> {
     fn finish(mut self) -> io::Result<()> {
         self.report.check_supported()?;
         self.warn_of_documents();
-        let (Some((replayer, held)), Some(target)) = (self.replay, self.destination.cluster())
+        let (Some((mut replayer, held)), Some(target)) = (self.replay, self.destination.cluster())
         else {
             return Ok(());
         };
-        replayer.check_for_duplicates()?;
+        replayer.check_complete()?;
         // Nothing tells whether an earlier run has failed, and was flushed.
         super::follow::warn_of_failed_member(target, true, self.report)?;
         remove_markers(target)?;

@@ -41,6 +41,7 @@ use super::emptied_source::{
 use super::loader::KeyLoader;
 use super::progress_marker::remove_markers;
 use super::receiver::{PSYNC_FORBIDDEN, ReceiverEvent, ReceiverStatus, StreamReceiver};
+use super::region_lag::await_regions;
 use super::replay::{Replayer, SCOPES_CHANGED, StreamPosition, is_barrier};
 use super::report::{TransferReport, counted};
 use super::scope_map::{MAIN_MARKER, ScopeMap};
@@ -237,7 +238,9 @@ impl<'a> Follower<'a> {
                 .remark("warning: an earlier run has rounded numbers; --verify names the keys");
         }
         // A client could rename a key past the scan, or compare with its held deadline.
+        await_regions(self.target, self.report)?;
         self.checkpoint.held.release_all(self.target, self.report)?;
+        await_regions(self.target, self.report)?;
         self.report.notice(match self.checkpoint.has_gaps {
             true => "Kvorum has all writes that could be copied: move the clients now",
             false => "Kvorum has all writes of the source: move the clients now",
@@ -589,7 +592,10 @@ impl<'a> Follower<'a> {
                 let started_at = Instant::now();
                 self.check_slots(is_done)?;
                 self.check_not_flushed()?;
-                shards.iter().try_for_each(|shard| shard.replayer.check_for_duplicates())?;
+                shards.iter_mut().try_for_each(|ShardReplay { replayer, .. }| match is_done {
+                    true => replayer.check_complete(),
+                    false => replayer.check_for_duplicates(),
+                })?;
                 // With a marker in each slot, the check takes a while.
                 check_at = Instant::now() + CHECK_INTERVAL.max(started_at.elapsed() * 20);
             }

@@ -14,7 +14,7 @@ use kvorum_resp::value::RespValue;
 use super::connection::{Requester, is_temporary, successful};
 use super::report::TransferReport;
 use super::target::{OUTAGE_MAX, RetryTimer};
-use super::{about, now_ms, printable};
+use super::{about, now_ms, parse_number, printable};
 
 /// The most keys whose values are in memory together.
 pub(super) const PAGE_KEYS_MAX: usize = 128;
@@ -146,6 +146,12 @@ pub(super) fn for_each_page(
     Ok(())
 }
 
+/// The time in a reply to TIME.
+pub(super) fn unix_ms_of(time: &RespValue) -> Option<u64> {
+    let number_at = |index: usize| parse_number::<u64>(time.as_items()?.get(index)?.as_bytes()?);
+    Some(number_at(0)?.saturating_mul(1_000).saturating_add(number_at(1)? / 1_000))
+}
+
 /// Dumps keys of the selected database; `None` for a key that is gone.
 pub(super) fn dump_keys(
     server: &mut dyn Requester,
@@ -157,7 +163,10 @@ pub(super) fn dump_keys(
     if is_deadline_estimated {
         deadlines = ask_each(server, "PTTL", keys)?;
     }
-    let base_ms = if is_deadline_estimated { now_ms() } else { 0 };
+    let base_ms = match is_deadline_estimated {
+        true => unix_ms_of(&ask_patiently(server, &[&[b"TIME"]])?.remove(0)).unwrap_or_else(now_ms),
+        false => 0,
+    };
     let dumped = |payload, deadline| match (successful(payload)?, successful(deadline)?) {
         (RespValue::Bulk(payload), RespValue::Integer(deadline @ -1..)) => {
             let expire_at = u64::try_from(deadline).ok().map(|ms| base_ms + ms);

@@ -33,6 +33,8 @@ mod loader;
 mod progress_marker;
 mod psync;
 mod receiver;
+mod recent_keys;
+pub mod region_lag;
 mod replay;
 pub mod report;
 mod scope_map;

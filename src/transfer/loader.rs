@@ -29,7 +29,7 @@ use super::key_write::{KeyWrite, WriteMode, delete_key};
 use super::report::TransferReport;
 use super::source::SlotRanges;
 use super::split_value::{Spared, SplitOutcome, SplitValue};
-use super::target::{TargetCluster, key_misfit};
+use super::target::{TargetCluster, diverged, key_misfit};
 use super::{about, describe_key, now_ms, parse_number, printable};
 
 /// The size at which a later part of a collection ends. A node adds it under a lock.
@@ -219,8 +219,25 @@ impl<'a> KeyLoader<'a> {
     /// The same, but fails if something unsupported may not be skipped.
     pub(super) fn finish(&mut self) -> io::Result<()> {
         self.drain()?;
+        self.check_not_lost()?;
         self.warn_of_removed_keys()?;
         self.report.check_supported()
+    }
+
+    /// Fails if a failover has lost keys. Where clients may have deleted them, that is a warning.
+    fn check_not_lost(&mut self) -> io::Result<()> {
+        let Some(key) = self.writer.as_mut().and_then(|it| it.recent.lost.take()) else {
+            return Ok(());
+        };
+        let text =
+            format!("{key} was written and is gone after a failure, and so may other keys be");
+        if self.held.is_some() {
+            return Err(diverged(text));
+        } else if !self.has_clients {
+            return Err(io::Error::other(text));
+        }
+        self.report.remark(format!("warning: {text}"));
+        Ok(())
     }
 
     /// Only a warning, since clients may delete keys during an import.

@@ -365,6 +365,18 @@ impl<'t> Replayer<'t> {
         }
     }
 
+    /// The same at the end. Also fails if a failover has lost the last batches.
+    pub(super) fn check_complete(&mut self) -> io::Result<()> {
+        let Some(target) = self.target else { return Ok(()) };
+        let timer = target.retry_timer();
+        loop {
+            match self.learn_applied(&mut target.connect()?) {
+                Err(why) if why.kind() != DIVERGED => timer.wait(why)?,
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// Connects, and learns what is applied.
     fn begin_attempt(&mut self, target: &TargetCluster) -> Result<ReplayAttempt, BatchError> {
         let mut connection = target.connect().map_err(BatchError::Fatal)?;

@@ -21,7 +21,7 @@ use super::connection::{
     is_uncertain, open_connection, set_write_deadline, successful, tls_required,
 };
 use super::feed::watched_connection::WatchedConnection;
-use super::key_scan::{call_patiently, for_each_page};
+use super::key_scan::{call_patiently, for_each_page, unix_ms_of};
 use super::report::{TransferReport, counted};
 use super::source::{ClusterNode, cluster_nodes};
 use super::write_deadline::{DeadlineClock, WriteDeadline};
@@ -180,9 +180,7 @@ impl TargetCluster {
         let number_at = |reply: &RespValue, index: usize| -> Option<u64> {
             parse_number(reply.as_items()?.get(index)?.as_bytes()?)
         };
-        let time = connection.ask(&[b"TIME"])?;
-        if let Some((seconds, micros)) = number_at(&time, 0).zip(number_at(&time, 1)) {
-            let unix_ms = seconds.saturating_mul(1_000).saturating_add(micros / 1_000);
+        if let Some(unix_ms) = unix_ms_of(&connection.ask(&[b"TIME"])?) {
             self.clock = DeadlineClock::new(unix_ms);
         }
         let mut limit_of = |setting: &str| -> io::Result<Option<usize>> {

@@ -35,7 +35,7 @@ use super::scope_map::ScopeMap;
 use super::source::{LiveServer, Shard};
 use super::source_check::read_completely;
 use super::target::{TargetCluster, key_misfit};
-use super::{about, describe_key, now_ms};
+use super::{about, describe_key};
 use kvorum_net::resp_connection::RespConnection;
 
 /// A key that differs is compared this often again, in case a command was on its way.
@@ -292,7 +292,7 @@ impl<'a> Comparison<'a> {
             self.node.select(database)?;
         }
         let copies = dump_keys(&mut self.node, &fitting)?.into_iter().map(Some);
-        let (now_ms, mut differences) = (now_ms(), Vec::new());
+        let (now_ms, mut differences) = (self.target.clock.now_ms(), Vec::new());
         for (key, copy) in
             fitting.into_iter().zip(copies).chain(misfits.into_iter().map(|it| (it, None)))
         {

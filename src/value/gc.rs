@@ -221,6 +221,10 @@ impl Record<'_> {
             _ => is_full_state = self.merge_into(entry),
         }
         entry.context.set_gc_watermark(&Watermark::NONE);
+        // It is not logged, so it must leave the entry as it is.
+        if self.is_missing_from(entry) {
+            return RecordCoverage::Insufficient;
+        }
         is_full_state &= !entry.collect_below(watermark, forked_at);
         if is_insufficient || !sender_watermark.is_none() && !is_full_state {
             RecordCoverage::Insufficient

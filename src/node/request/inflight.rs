@@ -34,6 +34,10 @@ use super::quorum::QuorumCoordinator;
 /// A request fails this long after its deadline even if its peer answers others.
 const QUEUE_MS_MAX: u64 = 60_000;
 
+/// In place of [`REPLY_TOO_LONG`], for a request that must not be sent again.
+const WRITE_REPLY_TOO_LONG: &[u8] =
+    b"-UNCERTAIN the request has run, but its reply is too long to be passed on from the key's coordinator\r\n";
+
 /// The tables of pending writes and forwarded requests.
 #[derive(Debug)]
 pub(crate) struct Inflight {
@@ -393,8 +397,13 @@ impl Executor {
         if status == FwdStatus::Returned {
             return self.forwarder.on_returned(batch, SlabKey::of_forward(id), reply);
         }
+        let mut reply = reply;
         if reply == REPLY_TOO_LONG {
-            self.router.split_long_read(batch, SlabKey::of_forward(id));
+            let key = SlabKey::of_forward(id);
+            self.router.split_long_read(batch, key);
+            if self.inflight.forwards.lock().find(key).is_some_and(|forward| forward.writes) {
+                reply = WRITE_REPLY_TOO_LONG;
+            }
         }
         let messages = std::mem::take(&mut batch.forwarded_messages);
         if let Some(reply_to) = self.inflight.take_answered(batch, peer, id, (status, reply)) {

@@ -406,15 +406,17 @@ fn two_coordinators_behind_one_cut_link_keep_each_others_edits() {
 #[test]
 fn isolated_coordinator_stops_writing_before_it_can_have_a_successor() {
     simulate(|| {
-        for delay_ms in [0, 70, 140] {
+        for (delay_ms, still_hears) in [(0, false), (70, false), (140, false), (0, true)] {
             let cluster = &start(3, EVENTUAL, "");
             run_each(cluster, 1, 0..150, "SET log:# 0");
             settle();
             thread::sleep(Duration::from_millis(delay_ms));
             cluster.stall(&[1], &[2, 3]);
-            cluster.stall(&[2, 3], &[1]);
+            if !still_hears {
+                cluster.stall(&[2, 3], &[1]);
+            }
             // A failover takes over a second.
-            thread::sleep(Duration::from_millis(800));
+            thread::sleep(Duration::from_millis(if still_hears { 1_000 } else { 800 }));
             let mut clients = Vec::from_iter((0..150).map(|_| cluster.client(1)));
             for (nth, client) in clients.iter_mut().enumerate() {
                 client.send(&["APPEND", &format!("log:{nth}"), "1"]).unwrap();

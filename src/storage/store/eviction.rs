@@ -21,7 +21,7 @@ use super::overflow::key_sweep::{can_move_keys, is_disk_failing};
 use crate::log::compaction_policy::{DEAD_PERCENT_DEFAULT, dead_percent_within};
 use kvorum_base::eviction_policy::{EvictionOrder, EvictionPolicy};
 use kvorum_base::id::{Actor, VnodeId};
-use kvorum_base::restore_marker::{FOLLOW_MARKER, RESTORE_MARKER};
+use kvorum_base::restore_marker::{RESTORE_MARKER, is_follow_marker};
 use kvorum_base::time::UnixMs;
 use kvorum_ring::database::{Database, flush_marker_scope, name_of};
 use kvorum_runtime::lock::Mutex;
@@ -446,7 +446,8 @@ impl<'a> VnodeRead<'a> {
         let key = block.key();
         let policy = policy_of(key);
         let is_internal = Database::of(key) == Database::INTERNAL
-            || [RESTORE_MARKER.as_bytes(), FOLLOW_MARKER.as_bytes()].contains(&name_of(key));
+            || name_of(key) == RESTORE_MARKER.as_bytes()
+            || is_follow_marker(name_of(key));
         if !policy.evicts() || is_internal || flush_marker_scope(key).is_some() {
             return None;
         }

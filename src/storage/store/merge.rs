@@ -155,7 +155,9 @@ impl VnodeWrite<'_> {
                 record.merge_with_watermarks(entry, &watermark, sender_watermark, forked_at);
             if record.is_missing_from(entry) {
                 merged = MergeOutcome::LacksBase;
-                return None;
+                // One below the watermark may have changed the context before GC dropped its dot.
+                let is_changed = before.is_some_and(|it| it != entry.merge_digest(seed, hash));
+                return is_changed.then_some(LoggableRecord::Insufficient);
             }
             if cleared.is_some_and(|seen| entry.drop_flushed(&seen)) {
                 coverage = RecordCoverage::Insufficient;

@@ -3,6 +3,9 @@
 use fastrand::Rng;
 use proptest::prelude::*;
 
+use kvorum_base::time::Hlc;
+use kvorum_causality::watermark::Watermark;
+
 use crate::mutation::{Expire, Mutation};
 use crate::paging::tests::next_dot;
 use crate::record::{decode, encode_write};
@@ -82,6 +85,21 @@ fn patch_merges_like_the_whole_string() {
         }
     }
     assert!(patches > 2_000 && unmerged > 200, "{patches} {unmerged}");
+}
+
+/// A large entry is merged in place, and is later read back from a log that lacks such a patch.
+#[test]
+fn patch_without_its_base_leaves_the_history_below_the_watermark_alone() {
+    let (mut author, mut bytes) = (entry(&[(set("other"), dot(20, 3))]), Vec::new());
+    let edit = StringEdit::at(5, 0, b"z"[..].into());
+    assert!(author.patch_string(b"k", &edit, (dot(21, 3), NOW), &mut bytes));
+    let (_, record) = decode(&bytes).unwrap();
+    let before = entry(&[(set("old"), dot(5, 1)), (set("new"), dot(6, 2))]);
+    let (mut replica, watermark) = (before.clone(), Watermark::new(dot(10, 1).hlc, []));
+    record.merge_with_watermarks(&mut replica, &watermark, &Watermark::NONE, Hlc::ZERO);
+    assert!(record.is_missing_from(&replica));
+    assert_eq!(replica, before);
+    assert!(replica.collect_below(&watermark, Hlc::ZERO), "there was history to drop");
 }
 
 #[test]

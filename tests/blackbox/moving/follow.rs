@@ -257,6 +257,30 @@ fn source_without_psync_is_followed_by_scanning() {
 }
 
 #[test]
+fn cut_over_notices_that_the_last_commands_are_lost() {
+    let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    let importer = Importer::start(&source, &cluster);
+    importer.await_applied(&source, &cluster, 1, "count");
+    // What a failover leaves if no other replica had the last batch.
+    let fields = cluster.client(1).run("HKEYS kvorum:import").unwrap().lines();
+    let mut names = fields.iter().map(|line| line.trim_matches([' ', '"']));
+    let progress = names.find(|field| field.starts_with("1.0:")).expect("a marker");
+    run_all(&mut cluster.client(1), &format!("DEL count\nHDEL kvorum:import {progress}"));
+    importer.request_cut_over();
+    assert!(importer.await_success().contains("lacks commands that it had acknowledged"));
+    assert_moved(&source, &cluster);
+}
+
+#[test]
+fn keys_are_compared_by_the_clock_of_the_cluster() {
+    let source = Redis::start("");
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).on_machines());
+    cluster.machine(1).set_clock_offset_s(-7_200);
+    run_all(&mut cluster.client(1), "SET session alice EX 3600");
+    fail(&cluster, &["import", &source.url(), "--verify"], &["session"]);
+}
+
+#[test]
 fn flush_by_a_client_makes_the_move_start_over() {
     for flush in ["FLUSHALL", "FLUSHDB", "SELECT 3\nFLUSHDB"] {
         let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
