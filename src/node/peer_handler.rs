@@ -913,6 +913,12 @@ impl Node {
         if merged.is_orphan {
             self.repair.gc.schedule_propagation(vnode);
         }
+        if !merged.is_stored && !merged.lacks_base && !self.engine.is_ignoring_changes() {
+            // Or the exchange that has sent it would count, and a watermark declare it deleted.
+            let (node, vnodes) = (self.cluster.routes.node(peer), &[vnode].into());
+            let pending_sync = &self.repair.pending_sync;
+            pending_sync.update(|pending, out| pending.compare_in_background(node, vnodes, out));
+        }
         if merged.is_new_txn {
             self.repair.on_txn_outside_stream(peer, vnode);
         }

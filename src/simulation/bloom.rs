@@ -200,3 +200,35 @@ fn coordinator_that_cannot_hold_a_filter_leaves_it_to_the_others() {
         }
     });
 }
+
+/// After the cut, each region receives patches whose base it lacks, for filters that go cold again.
+#[test]
+fn cold_filters_keep_the_items_of_both_regions() {
+    simulate(|| {
+        let options = Options::new(4, 2, 1, 1).together().regions("eu eu us us");
+        let cluster = &Cluster::with(options.args("--vnodes 8 --home any --maxmemory 512kb"));
+        cluster.await_settled();
+        let mut clients = [1, 3].map(|node| cluster.client(node));
+        for filter in 0..16 {
+            clients[0].run(&format!("BF.RESERVE {filter} 0.000001 20000")).unwrap();
+        }
+        thread::sleep(Duration::from_secs(2));
+        let mut items = vec![Vec::new(); 16];
+        for nth in 0..900 {
+            match nth {
+                200 => cluster.partition(&[1, 2], &[3, 4]),
+                600 => cluster.heal(),
+                _ => thread::sleep(Duration::from_millis(20)),
+            }
+            let filter = fastrand::usize(..items.len());
+            if let Ok(Value::Integer(_)) = clients[nth % 2].run(&format!("BF.ADD {filter} {nth}")) {
+                items[filter].push(nth.to_string());
+            }
+        }
+        thread::sleep(Duration::from_secs(20));
+        for (filter, items) in items.iter().enumerate() {
+            clients.iter_mut().for_each(|it| assert_has_all(it, &filter.to_string(), items));
+        }
+        assert_ne!(clients[0].info("memory", "cold_keys").unwrap(), "0");
+    });
+}

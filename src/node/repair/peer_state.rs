@@ -76,11 +76,12 @@ impl RepairService {
     pub(crate) fn end_stream(&self, peer: MemberIndex) {
         // First, because barriers wait for the peer only as long as it is linked.
         self.resend_after_loss(peer);
-        self.replication.end_stream(peer);
-        self.replication.update_store_links(&self.engine);
+        // Before the stream forgets its unmerged writes, or a watermark could pass them in between.
         let now = self.cluster.monotonic_now();
         self.pending_sync
             .update(|pending, _| pending.on_link_lost(self.cluster.routes.node(peer), now));
+        self.replication.end_stream(peer);
+        self.replication.update_store_links(&self.engine);
         self.announce_repair_status();
     }
 

@@ -274,10 +274,16 @@ impl ChangedKey<'_> {
     ) -> Option<Result<(LogPosition, bool), LoggableRecord<'r>>> {
         let seed = self.journal.store.seed();
         entry.set_seed(seed);
+        let before = (cfg!(debug_assertions) && entry.has_cached_digest())
+            .then(|| entry.merge_digest(seed, self.hash));
         let record = change(entry);
         if unlikely!(!entry.has_cached_digest()) {
             entry.cache_digest(seed, self.hash);
         }
+        debug_assert!(
+            record.is_some() || before.is_none_or(|it| it == entry.merge_digest(seed, self.hash)),
+            "every change of an entry is logged"
+        );
         let record = self.within_quota(vnode, entry, record?);
         vnode.hlc = vnode.hlc.max(entry.hlc_max());
         if StoredForm::of(entry, &record, vnode.is_only_replica) != StoredForm::Large {
