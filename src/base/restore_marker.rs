@@ -24,7 +24,7 @@ pub const IMPORT_COMMAND: &str = "kvorum import SOURCE";
 /// The same for an import that follows its source.
 pub const FOLLOW_COMMAND: &str = "kvorum import SOURCE --follow";
 
-/// Whether `name` is that hash, or the one of a keyspace or a slot: `PREFIXkvorum:import:{tag}`.
+/// Whether `name` is [`FOLLOW_MARKER`], or the marker of a keyspace or a slot: `PREFIXkvorum:import:{tag}`.
 pub fn is_follow_marker(name: &[u8]) -> bool {
     let before_tag = || name.rsplitn(2, |&byte| byte == b'{').nth(1)?.strip_suffix(b":");
     let untagged = name.ends_with(b"}").then(before_tag).flatten().unwrap_or(name);

@@ -49,7 +49,7 @@ pub(super) fn parse_marker(reply: RespValue, stream: &str) -> io::Result<Option<
     let reply = successful(reply)?;
     let pairs = reply.as_items().unwrap_or_default().as_chunks::<2>().0;
     let is_of_other_copy = |pair: &[RespValue; 2]| {
-        let both = pair[0].as_bytes().and_then(|it| copy_of(it)).zip(copy_of(stream.as_bytes()));
+        let both = pair[0].as_bytes().and_then(copy_of).zip(copy_of(stream.as_bytes()));
         both.is_some_and(|(found, own)| found != own)
     };
     if pairs.iter().any(is_of_other_copy) {

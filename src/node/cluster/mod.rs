@@ -93,7 +93,7 @@ pub struct Cluster {
     pub(crate) has_much_damage: AtomicBool,
     /// Whether it is about to drop unreadable keys, and to recover their vnodes.
     pub(super) is_dropping_keys: AtomicBool,
-    /// Whether it has lately heard no member, so that the others may have replaced it.
+    /// Whether no heartbeat has lately passed between it and any member, so that it may be replaced.
     pub(super) is_isolated: AtomicBool,
     pub(super) histories: HistoryCheck,
     /// Whether the disks of this node and its peers answer in time.

@@ -68,12 +68,12 @@ impl LocalExecutor {
 }
 
 /// The size of the copy that a reply of `kv.copy` has, or withholds.
-fn size_of(reply: &[u8]) -> usize {
+fn copy_size(reply: &[u8]) -> usize {
     bulk(reply).map_or(integer(reply) as usize, <[u8]>::len)
 }
 
 fn total_size(replies: &[Vec<u8>]) -> usize {
-    replies.iter().fold(0, |sum, reply| sum.saturating_add(size_of(reply)))
+    replies.iter().fold(0, |sum, reply| sum.saturating_add(copy_size(reply)))
 }
 
 impl ShardClient {
@@ -112,7 +112,8 @@ impl ShardClient {
             let shares = (size * SHARES).div_ceil(usual).min(SHARES);
             memory = budget.acquire_many_owned(shares as u32).await.ok();
             let growth = (limit - size) / large.len();
-            let sized = large.iter().map(|&at| (&step.sources[at], size_of(&replies[at]) + growth));
+            let sized =
+                large.iter().map(|&at| (&step.sources[at], copy_size(&replies[at]) + growth));
             let fetched = self.fetch(sized.collect(), holder).await?;
             large.iter().zip(fetched).for_each(|(&at, reply)| replies[at] = reply);
         }
