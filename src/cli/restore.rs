@@ -16,7 +16,6 @@ use kvorum_transfer::backup::catalog::format_time;
 use kvorum_transfer::backup::history::{BackupHistory, CHANGES_EXTENSION};
 use kvorum_transfer::backup::moment::Moment;
 use kvorum_transfer::backup::restore::{Restore, RestoreScope, check};
-use kvorum_transfer::region_lag::await_regions;
 use kvorum_transfer::report::TransferReport;
 
 use super::client::node_args;
@@ -193,8 +192,7 @@ fn restore(flags: &ArgMatches, report: &mut TransferReport) -> io::Result<String
             restore.rehearse((&file, size), report)?;
             file.seek(io::SeekFrom::Start(start))?;
         }
-        restore.run((&file, size), report)?;
-        await_regions(&cluster, report)
+        restore.run((&file, size), report)
     };
     let Err(why) = run() else {
         cluster.end_import(report);

@@ -16,6 +16,7 @@ use crate::connection::Requester;
 use crate::indexes::{IndexArgs, create_command, create_index, describe_index};
 use crate::key_write::{WriteMode, delete_key};
 use crate::loader::KeyLoader;
+use crate::region_lag::await_regions;
 use crate::report::{TransferReport, counted};
 use crate::target::TargetCluster;
 use crate::{about, describe_key, now_ms, printable};
@@ -246,6 +247,8 @@ impl<'a> Restore<'a> {
         loader.finish()?;
         let (differing, names) = std::mem::take(&mut loader.differing);
         drop(loader);
+        // Before the users, which may end this tool's access.
+        await_regions(self.target, report)?;
         marker.check_present()?;
         if self.scope.is_whole() && differing > 0 {
             report.remark(format!(
