@@ -470,7 +470,7 @@ impl LocalTxn<'_> {
             };
             let mark = out.bytes.len();
             if is_script {
-                running.prepare_undo(false, || true);
+                running.prepare_undo(None);
             }
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
@@ -601,9 +601,7 @@ impl TxnExecutor<'_, '_> {
             out.error(why);
             return false;
         }
-        let can_move =
-            |spec: &Spec| spec.rewrites_values() || matches!(spec.run, ExecKind::Atomic(_));
-        self.prepare_undo(true, || commands.clone().any(|(spec, _)| can_move(spec)));
+        self.prepare_undo(Some(&mut commands.map(|(spec, _)| spec)));
         self.txn.begin_multi();
         true
     }

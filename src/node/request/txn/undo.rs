@@ -6,8 +6,8 @@
 
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::unlikely;
-use kvorum_command::spec::Spec;
 use kvorum_command::spec::error::EXEC_ABORT_PREFIX;
+use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_coordinator::data_limits::disk_claim;
 use kvorum_resp::reply::Reply;
 use kvorum_script::host::ScriptAccess;
@@ -39,10 +39,14 @@ pub(super) fn exceeds_maxdisk(size: usize, maxdisk: u64) -> bool {
 }
 
 impl TxnExecutor<'_, '_> {
-    /// Makes the transaction undoable if it may not fit. Call before its first command. `may_move`
-    /// tells whether it can log more than its arguments.
+    /// Makes the transaction undoable if it may not fit. Call before its first command. A lone script
+    /// has no `commands`.
     #[inline]
-    pub(super) fn prepare_undo(&mut self, is_multi: bool, may_move: impl FnOnce() -> bool) {
+    pub(super) fn prepare_undo(
+        &mut self,
+        commands: Option<&mut dyn Iterator<Item = &'static Spec>>,
+    ) {
+        let is_multi = commands.is_some();
         let maxdisk = self.executor.engine.data_limits().disk;
         let is_tight = self.executor.engine.log.as_ref().is_some_and(|log| log.is_tight(self.now));
         // The full disk may be a peer's.
@@ -52,7 +56,7 @@ impl TxnExecutor<'_, '_> {
             is_tight
                 || is_full
                 || exceeds_maxdisk(PEER_FRAME_SIZE_MAX, maxdisk)
-                || self.txn.stored_size() >= large && may_move() && self.declared_size() >= large
+                || self.txn.stored_size() >= large && self.may_reach_limit(commands, large)
         ) {
             self.txn.enable_undo();
             let events = self.write.events.mark();
@@ -61,13 +65,23 @@ impl TxnExecutor<'_, '_> {
         }
     }
 
-    /// The stored bytes of the declared keys. Long strings and documents do not count, since each edit
-    /// of one would copy it whole.
+    /// Whether the declared keys have `large` bytes for a script to move, or half of the limit for
+    /// commands that log values again. Long strings and documents do not count, since each edit of one
+    /// would copy it whole.
     #[inline(never)] // Common requests skip it.
-    fn declared_size(&self) -> usize {
+    fn may_reach_limit(
+        &self,
+        commands: Option<&mut dyn Iterator<Item = &'static Spec>>,
+        large: usize,
+    ) -> bool {
+        let size_min_of = |spec: &Spec| match spec.run {
+            ExecKind::Atomic(_) => Some(large),
+            _ => spec.rewrites_values().then_some(SIZE_MAX / 2),
+        };
         let size_of =
             |one: &LocatedKey<'_>| self.txn.read_vnode(one.vnode)?.divisible_size(one.key);
-        self.keys.iter().filter_map(size_of).sum()
+        let size_min = commands.map_or(Some(large), |all| all.filter_map(size_min_of).min());
+        size_min.is_some_and(|min| self.keys.iter().filter_map(size_of).sum::<usize>() >= min)
     }
 
     /// Refuses a write because the transaction has reached its size limit. If it can be undone, it is.
