@@ -52,7 +52,7 @@ use super::view::ViewValue;
 const EXPIRES: u8 = 4;
 
 /// The owned form of `PackedBytes`. Clones share the bytes.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PackedBuf {
     raw_len: u32,
     lz4: bool,
@@ -492,8 +492,14 @@ impl Register {
         if let [Sibling { dot: written, base: CounterBase::Value(value), .. }] =
             &mut self.siblings[..]
         {
-            let empty = PackedBuf { raw_len: 0, lz4: false, bytes: Bytes::new() };
-            (*written, *value) = (dot, std::mem::replace(value, empty).edited(edit));
+            (*written, *value) = (dot, std::mem::take(value).edited(edit));
+        }
+    }
+
+    /// Replaces the bytes of [the single value](Self::as_single), and keeps its dot.
+    pub(super) fn replace_single(&mut self, new: PackedBuf) {
+        if let [Sibling { base: CounterBase::Value(value), .. }] = &mut self.siblings[..] {
+            *value = new;
         }
     }
 

@@ -9,6 +9,8 @@
 //!         │ { offset varint │ bytes, varint-prefixed } …
 //! ```
 
+pub mod history;
+
 use std::borrow::Cow;
 
 use kvorum_base::limits::VALUE_SIZE_MAX;

@@ -348,6 +348,9 @@ pub fn subcommand_syntax_error(args: &[&[u8]], container: &str) -> Vec<u8> {
     [&text[..], what, b"'. Try ", container.as_bytes(), b" HELP."].concat()
 }
 
+/// Why a transaction or script at its size limit is undone.
+pub const TXN_TOO_LARGE: &str = "ERR the transaction has changed too much";
+
 /// Precedes the error for which an EXEC was refused.
 pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of: ";
 

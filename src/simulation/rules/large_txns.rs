@@ -279,6 +279,36 @@ fn txn_that_changes_too_many_cold_values_is_refused_and_a_script_stops() {
 }
 
 #[test]
+fn script_that_meets_a_limit_is_undone_whatever_it_declares() {
+    const EDITS: &str = "redis.call('INCR', 'count') redis.call('SETRANGE', 'long', 7, 'new') \
+        redis.call('APPEND', 'long', 'more') redis.call('LPOP', 'queue')";
+    const ENDINGS: [&str; 2] = [
+        "for i = 1, 1e9 do redis.call('SET', 'new:' .. i, ARGV[1]) end",
+        "local all = {} for i = 1, 1e9 do all[i] = ARGV[1] .. i end",
+    ];
+    simulate(|| {
+        for (nodes, level) in [(1, Level::Eventual), (3, Level::Linear)] {
+            let cluster = &level.start(nodes, "--maxmemory 64mb");
+            let long = random_text(200_000);
+            for write in
+                ["SET count 5", "RPUSH queue job", &format!("SET long {long}"), "APPEND long !"]
+            {
+                run(cluster, 1, write);
+            }
+            for ending in ENDINGS {
+                let eval = ["EVAL", &format!("{EDITS} {ending}"), "0", &long];
+                let reply = cluster.client(nodes).call(&eval).unwrap();
+                assert!(reply.text().contains("the script was undone"), "{reply:?}");
+                let found = ["GET count", "GET long", "DBSIZE"].map(|it| run(cluster, 1, it));
+                let expected =
+                    [Value::bulk("5"), Value::bulk(format!("{long}!")), Value::Integer(3)];
+                assert!(found == expected, "{ending}");
+            }
+        }
+    });
+}
+
+#[test]
 fn txn_across_shards_skips_no_command_that_copies_much() {
     simulate(|| {
         let args = "--level linear --vnodes 4 --maxmemory 64mb";

@@ -18,6 +18,7 @@ use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::range_removal::{REMOVED_BY_NAME_MAX, REMOVED_MIN};
 use kvorum_value::record::encode_full_state;
 use kvorum_value::register::PackedBuf;
+use kvorum_value::string_patch::history::PatchHistory;
 
 use super::block::Block;
 use super::vnode_write::VnodeWrite;
@@ -67,11 +68,17 @@ impl Store {
         key: &[u8],
         change: &Mutation<'_>,
         (dot, now): (Dot, UnixMs),
-        entry: &mut Entry,
+        (entry, history): (&mut Entry, Option<&mut PatchHistory>),
         out: &mut BytesMut,
     ) -> bool {
         match change {
-            Mutation::Patch(edit) => entry.patch_string(key, edit, (dot, now), out),
+            Mutation::Patch(edit) => {
+                let mut patch = |entry: &mut Entry| entry.patch_string(key, edit, (dot, now), out);
+                match history {
+                    Some(history) => history.record(entry, edit, &mut patch),
+                    None => patch(entry),
+                }
+            }
             Mutation::Splice(splices) => entry.patch_document(key, splices, (dot, now), out),
             Mutation::Edit(edits) if entry.has_large_collection() => {
                 let count_min = if self.has_unlinked_member() {

@@ -98,9 +98,6 @@ impl TxnGuard<'_> {
     }
 }
 
-/// Copying a value of so many bytes takes a few microseconds.
-const CHEAP_COPY_SIZE_MAX: usize = 128 << 10;
-
 /// About how many bytes of a stored value are logged again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LoggedSize {
@@ -121,16 +118,6 @@ impl VnodeRead<'_> {
         let may_share_dot = self.view_of(block)?.kind == ValueKind::String
             && block.large_ref().is_none_or(|entry| entry.as_plain().is_some());
         Some(LoggedSize { whole, with_ttl: if may_share_dot { whole } else { 0 } })
-    }
-
-    /// The stored size of `key`, unless it is a long string or document.
-    pub fn divisible_size(&self, key: &[u8]) -> Option<usize> {
-        let size = self.logged_size(key)?.whole;
-        let is_one_piece = || {
-            let view = self.find(self.seed.hash_key(key), key).and_then(|it| self.view_of(it));
-            view.is_some_and(|view| matches!(view.kind, ValueKind::String | ValueKind::Json))
-        };
-        (size <= CHEAP_COPY_SIZE_MAX || !is_one_piece()).then_some(size)
     }
 }
 

@@ -169,7 +169,6 @@ impl<'a> LockedVnode<'a> {
         self.state.get_or_insert_with(|| store.state(self.vnode))
     }
 
-    #[cold]
     fn replace_undo_log(&mut self, store: &'a Store, new: Option<UndoLog>) -> Option<UndoLog> {
         self.state(store).observer.update(|all| std::mem::replace(&mut all.undo, new))
     }
@@ -308,11 +307,6 @@ impl<'a> TxnGuard<'a> {
         self.locked.iter_mut().any(|locked| locked.state(self.store).has_cold())
     }
 
-    /// The stored bytes of all keys in the locked vnodes.
-    pub fn stored_size(&mut self) -> usize {
-        self.locked.iter_mut().map(|locked| locked.state(self.store).stored).sum()
-    }
-
     /// Write access to the vnode of `key`; `None` if it is not locked.
     pub fn write_key(&mut self, key: &[u8]) -> Option<VnodeWrite<'_>> {
         self.write_vnode(self.store.vnode_of(key))
@@ -392,7 +386,6 @@ impl<'a> TxnGuard<'a> {
 
     /// Makes it possible to [undo](Self::undo) it. Nothing may have been changed yet. No command is
     /// then refused for lack of disk space.
-    #[cold]
     pub fn enable_undo(&mut self) {
         self.begin_multi();
         self.can_undo = true;
@@ -416,7 +409,6 @@ impl<'a> TxnGuard<'a> {
         self.staged.iter_mut().for_each(|staged| *staged = StagedFrames::default());
     }
 
-    #[cold]
     fn discard_undo_logs(&mut self) {
         self.release_space();
         for locked in &mut self.locked {
@@ -777,7 +769,7 @@ impl Drop for TxnGuard<'_> {
     /// Commits on every exit path, so that the log always has what memory holds.
     fn drop(&mut self) {
         self.commit(&[]);
-        if unlikely!(self.can_undo) {
+        if self.can_undo {
             self.discard_undo_logs();
         }
         #[cfg(any(test, feature = "simulation"))]

@@ -1,7 +1,8 @@
 //! Undoes a transaction's changes in memory, before its frames are committed.
 //!
 //! It [subscribes](super::change_observer) to a locked vnode, and keeps each key's block as it was
-//! before its first change. A flush hands over the whole table, and ends the recording.
+//! before its first change. A large one shares its chunks or its [string](PatchHistory) with the
+//! stored one. A flush hands over the whole table, and ends the recording.
 //!
 //! Invariants: no clock is turned back, so the dots of undone writes are never issued again. The old
 //! blocks' frames stay in the log, because compaction needs the vnode's lock to find them dead.
@@ -9,6 +10,8 @@
 use std::fmt;
 
 use hashbrown::HashTable;
+
+use kvorum_value::string_patch::history::PatchHistory;
 
 use super::accounting::BlockStats;
 use super::block::Block;
@@ -22,14 +25,15 @@ use super::{Store, VnodeState};
 /// A key before its first change.
 #[derive(Debug)]
 enum OldKey {
-    Stored(Block),
+    /// A patched string is in the history, and not in the block.
+    Stored(Block, Option<Box<PatchHistory>>),
     Missing(Box<[u8]>),
 }
 
 impl OldKey {
     fn name(&self) -> &[u8] {
         match self {
-            OldKey::Stored(block) => block.key(),
+            OldKey::Stored(block, _) => block.key(),
             OldKey::Missing(key) => key,
         }
     }
@@ -67,11 +71,15 @@ impl UndoLog {
     }
 
     pub(super) fn record_stored(&mut self, hash: u64, block: &Block) {
-        self.record(hash, block.key(), || OldKey::Stored(block.duplicate()));
+        self.record(hash, block.key(), || OldKey::Stored(block.duplicate(), None));
     }
 
     pub(super) fn record_missing(&mut self, hash: u64, key: &[u8]) {
         self.record(hash, key, || OldKey::Missing(key.into()));
+    }
+
+    fn find(&mut self, hash: u64, key: &[u8]) -> Option<&mut OldKey> {
+        self.keys.find_mut(hash, |(_, it)| it.name() == key).map(|(_, old)| old)
     }
 
     pub(super) fn record_ticket(&mut self, hash: u64, ticket: Ticket) {
@@ -99,7 +107,10 @@ impl UndoLog {
         }
         for (hash, old) in self.keys {
             keys.take_block(hash, old.name());
-            if let OldKey::Stored(block) = old {
+            if let OldKey::Stored(mut block, history) = old {
+                if let Some((history, entry)) = history.zip(block.large_mut()) {
+                    history.restore(entry);
+                }
                 let stats = BlockStats::of(keys.seed(), hash, &block);
                 keys.insert(hash, block);
                 keys.reaccount(hash, &BlockStats::NONE, &stats);
@@ -109,6 +120,35 @@ impl UndoLog {
             self.tickets.into_iter().for_each(|(hash, ticket)| all.absences.restore(hash, ticket));
             all.listeners.forget_changes();
         });
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Calls `patch` with the history of the string `key`, if an undo log needs one.
+    #[inline(never)] // Common requests skip it.
+    pub(super) fn with_patch_history(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        patch: &mut dyn FnMut(&mut Self, Option<&mut PatchHistory>),
+    ) {
+        if self.undo_log().is_some() {
+            self.table.find_mut(hash, key, self.vnode, self.store);
+        }
+        let mut taken = match self.undo_log().and_then(|log| log.find(hash, key)) {
+            Some(OldKey::Stored(block, history)) => {
+                history.take().or_else(|| PatchHistory::take_from(block.large_mut()?).map(Box::new))
+            }
+            _ => None,
+        };
+        patch(self, taken.as_deref_mut());
+        if let Some(OldKey::Stored(_, history)) = self.undo_log().and_then(|it| it.find(hash, key))
+        {
+            *history = taken;
+        }
+    }
+
+    fn undo_log(&mut self) -> Option<&mut UndoLog> {
+        self.vnode.observer.active()?.undo.as_mut()
     }
 }
 

@@ -45,6 +45,7 @@ use kvorum_value::gc::RecordCoverage;
 use kvorum_value::mutation::{Amount, EditBatch, Expire, Mutation};
 use kvorum_value::plain_string::{PlainString, expire_after, write_count_after_set};
 use kvorum_value::record::{LARGE_RECORD_SIZE, encode_delta, encode_full_state, encode_plain};
+use kvorum_value::string_patch::history::PatchHistory;
 use kvorum_value::view::{ColdMisses, KeyReader, KeyView};
 
 use super::accounting::{BlockStats, decoded};
@@ -105,13 +106,14 @@ impl LocalWrite<'_> {
         &self,
         entry: &mut Entry,
         editor: &mut Editor,
+        history: Option<&mut PatchHistory>,
         out: &mut BytesMut,
     ) -> Result<RecordCoverage, ApplyError> {
         let LocalWrite { journal: VnodeLog { store, .. }, key, change, dot, now, .. } = *self;
         let is_replica = matches!(self.role, LocalRole::Replica);
         if is_replica
             && may_be_dependent(change)
-            && store.apply_dependent(key, change, (dot, now), entry, out)
+            && store.apply_dependent(key, change, (dot, now), (entry, history), out)
         {
             return Ok(RecordCoverage::Delta);
         }
@@ -523,10 +525,17 @@ impl VnodeWrite<'_> {
         let (journal, now, is_only_replica) = (self.journal, self.now, self.vnode.is_only_replica);
         let (start, mut applied) = (out.len(), Ok(()));
         let write = LocalWrite { journal, role, is_only_replica, key, change, dot, now };
-        self.change_entry(hash, key, |entry, editor| {
-            let coverage = write.apply(entry, editor, out).map_err(|error| applied = Err(error));
-            Some(LoggableRecord::new(coverage.ok()?, &out[start..]))
-        });
+        let mut apply = |keys: &mut Self, history: Option<&mut PatchHistory>| {
+            keys.change_entry(hash, key, |entry, editor| {
+                let coverage = write.apply(entry, editor, history, out);
+                let coverage = coverage.map_err(|error| applied = Err(error)).ok()?;
+                Some(LoggableRecord::new(coverage, &out[start..]))
+            });
+        };
+        match change {
+            Mutation::Patch(_) => self.with_patch_history((hash, key), &mut apply),
+            _ => apply(self, None),
+        }
         if is_only_replica {
             out.truncate(start);
         }

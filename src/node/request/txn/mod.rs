@@ -142,7 +142,7 @@ pub(super) struct TxnExecutor<'r, 'u> {
     /// Whether a script has called the running command.
     is_in_script: bool,
     /// Set if it may not fit.
-    undo_point: Option<Box<UndoPoint>>,
+    undo_point: Option<UndoPoint>,
     /// While the WAL has a fault, what its reads depend on, unless they may concern any key.
     read_commit: Option<Box<CommitPoint>>,
 }
@@ -470,7 +470,7 @@ impl LocalTxn<'_> {
             };
             let mark = out.bytes.len();
             if is_script {
-                running.prepare_undo(None);
+                running.enable_undo(false);
             }
             match body {
                 TxnBody::Commands { watched, commands } => running.exec(watched, commands, out),
@@ -478,7 +478,7 @@ impl LocalTxn<'_> {
                 TxnBody::Request => running.run_request(request, out),
             }
             if let Some(point) = running.undo_point.take() {
-                running.undo_unless_it_fits(*point, mark, out);
+                running.undo_unless_it_fits(point, mark, out);
             }
             if unlikely!(running.txn.vnodes().count() > vnodes.len()) {
                 undeclared.extend(running.txn.vnodes().skip(vnodes.len()));
@@ -601,7 +601,7 @@ impl TxnExecutor<'_, '_> {
             out.error(why);
             return false;
         }
-        self.prepare_undo(Some(&mut commands.map(|(spec, _)| spec)));
+        self.prepare_undo(commands);
         self.txn.begin_multi();
         true
     }

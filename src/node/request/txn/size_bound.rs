@@ -1,5 +1,6 @@
-//! An upper bound of what a shard will log for a transaction across shards, which it can neither refuse
-//! nor [undo](super::undo) after the decision. RENAME, EXPIRE and related commands log stored values again.
+//! An upper bound of what a transaction will log. It decides whether a MULTI needs an
+//! [undo](super::undo) log, and whether a shard accepts its part, which it cannot refuse after the
+//! decision. RENAME, EXPIRE and related commands log stored values again.
 
 use std::collections::BTreeMap;
 

@@ -10,6 +10,7 @@ use kvorum_base::id::VnodeId;
 use kvorum_base::time::UnixMs;
 use kvorum_ring::database::Database;
 use kvorum_value::mutation::{Expire, Mutation};
+use kvorum_value::string_patch::StringEdit;
 use kvorum_value::view::{KeyReader, ValueKind};
 
 use super::in_place::random_mutation;
@@ -19,6 +20,7 @@ use crate::compaction::tests::compaction::{
 use crate::log::position::LogPosition;
 use crate::log::tests::sim_disk::SimDisk;
 use crate::store::Store;
+use crate::store::block::Block;
 use crate::store::point_in_time::PointInTime;
 use crate::store::txn::TxnGuard;
 
@@ -133,6 +135,52 @@ fn undone_txn_leaves_keys_trees_counters_log_and_backups_as_they_were() {
     }
     let all = ["cold", "flush", "flush of keys on disk", "large", "missing", "small"];
     assert_eq!(Vec::from_iter(forms.into_keys()), all);
+}
+
+#[test]
+fn patches_copy_no_string_and_are_undone() {
+    let (fixture, rng) = (open(&SimDisk::default(), 0), &mut Rng::with_seed(1));
+    let (store, vnode) = (&fixture.store, VNODES[0]);
+    let apply = |txn: &mut TxnGuard<'_>, change| {
+        txn.write_vnode(vnode).unwrap().apply(b"k", &change, ACTOR, &mut BytesMut::new()).unwrap()
+    };
+    let read = |txn: &TxnGuard<'_>| {
+        let keys = txn.read_vnode(vnode).unwrap();
+        let string = keys.view(b"k").unwrap().string().unwrap().into_owned();
+        let entry = keys.find(keys.seed.hash_key(b"k"), b"k").and_then(Block::large_ref);
+        (string, entry.map(|entry| entry.only_string().unwrap().1.bytes.as_ptr()))
+    };
+    let put = |rng: &mut Rng| Mutation::Put {
+        value: Vec::from_iter((0..4_000).map(|_| rng.u8(..))).into(),
+        expire: Expire::Clear,
+    };
+    let patch = |len, at| Mutation::Patch(StringEdit::at(len, at, b"patched".into()).into());
+    store.txn(&[vnode], NOW, |txn| [put(rng), patch(4_000, 0)].map(|it| apply(txn, it)));
+    for _ in 0..50 {
+        let before = fixture.state();
+        store.txn(&[vnode], NOW, |txn| {
+            let (old, buffer) = read(txn);
+            txn.enable_undo();
+            for _ in 0..2 {
+                apply(txn, patch(old.len(), rng.usize(..3_000)));
+            }
+            assert!(buffer.is_some() && read(txn).1 == buffer, "it is patched in place");
+            for _ in 0..rng.usize(..8) {
+                let len = read(txn).0.len();
+                let change = match rng.u8(..6) {
+                    0 => put(rng),
+                    1 => Mutation::Expire(Some(UnixMs(NOW.0 + 9_000))),
+                    2 => patch(len, len - 3),
+                    _ => patch(len, rng.usize(..len + 9)),
+                };
+                apply(txn, change);
+            }
+            txn.undo();
+            assert!(read(txn).0 == old);
+        });
+        assert!(fixture.state() == before);
+    }
+    assert_memory_is_accounted(store);
 }
 
 #[test]
