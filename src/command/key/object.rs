@@ -218,6 +218,7 @@ mod tests {
         handler(&mut CommandContext {
             args,
             now,
+            ttl_start: now,
             random,
             is_in_script: false,
             views: seen,
