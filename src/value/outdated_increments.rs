@@ -1,4 +1,4 @@
-//! Increments that come back after a GC watermark was withdrawn.
+//! Increments that must not add to a later value, although its writer has not seen them.
 //!
 //! A zero base adds to any number that its writer has not seen. Once the history of a key is
 //! purged, only the watermark says that a later SET has replaced it. Without that, a counter of 100
@@ -6,7 +6,11 @@
 //!
 //! So an increment from before the withdrawal does not add to a later value that has not been merged
 //! with it. If the two were concurrent after all, the result is that of their serial order.
+//!
+//! A fallback replica has seen nothing of the key. So its value replaces each counter that was
+//! created before, as the value of a replica would.
 
+use kvorum_base::id::Actor;
 use kvorum_base::time::{Dot, Hlc};
 
 use super::collection::cell::register_of;
@@ -27,8 +31,12 @@ pub struct CorrectedState {
 /// Corrects `theirs` for a merge into `ours`; `None` if neither has outdated increments.
 /// `withdrawn_at` is later than the withdrawn watermark.
 pub fn correct(ours: &Entry, theirs: &Entry, withdrawn_at: Hlc) -> Option<CorrectedState> {
+    let is_outdated = |zero: &Sibling, value: Dot| {
+        let last = zero.increments.iter().map(|added| added.hlc).fold(zero.dot.hlc, Hlc::max);
+        last <= withdrawn_at && last < value.hlc
+    };
     let (local, remote) =
-        (outdated_in(ours, theirs, withdrawn_at), outdated_in(theirs, ours, withdrawn_at));
+        (outdated_in(ours, theirs, &is_outdated), outdated_in(theirs, ours, &is_outdated));
     if local.is_empty() && remote.is_empty() {
         return None;
     }
@@ -49,11 +57,32 @@ pub fn correct(ours: &Entry, theirs: &Entry, withdrawn_at: Hlc) -> Option<Correc
     Some(CorrectedState { entry, removes_local: !local.is_empty() })
 }
 
+/// Corrects `hint` for a merge into `ours`; `None` if no value of a fallback replica replaces a counter.
+pub fn correct_hint(
+    ours: &Entry,
+    hint: &Entry,
+    is_fallback: &dyn Fn(Actor) -> bool,
+) -> Option<Entry> {
+    let replaced = outdated_in(ours, hint, &|zero, value| {
+        zero.dot.hlc < value.hlc && !hint.context.contains(zero.dot) && is_fallback(value.actor)
+    });
+    (!replaced.is_empty()).then(|| {
+        let mut entry = hint.clone();
+        replaced.iter().for_each(|(_, _, dot)| entry.context.insert(*dot, 0));
+        entry
+    })
+}
+
 /// The zero bases of `old` that `new` has replaced, each with its type and element name.
-fn outdated_in(old: &Entry, new: &Entry, withdrawn_at: Hlc) -> Vec<(ValueKind, Vec<u8>, Dot)> {
+/// `is_replaced` gets a zero base and the dot of a value.
+fn outdated_in(
+    old: &Entry,
+    new: &Entry,
+    is_replaced: &dyn Fn(&Sibling, Dot) -> bool,
+) -> Vec<(ValueKind, Vec<u8>, Dot)> {
     let mut found = Vec::new();
     let mut check = |kind, name: &[u8], old: &Register, new: &Register| {
-        let outdated = old.siblings().iter().filter(|it| is_outdated(it, new, withdrawn_at));
+        let outdated = old.siblings().iter().filter(|it| is_outdated(it, new, is_replaced));
         found.extend(outdated.map(|zero| (kind, name.to_vec(), zero.dot)));
     };
     check(ValueKind::String, &[], &old.string, &new.string);
@@ -70,11 +99,13 @@ fn outdated_in(old: &Entry, new: &Entry, withdrawn_at: Hlc) -> Vec<(ValueKind, V
     found
 }
 
-fn is_outdated(zero: &Sibling, new: &Register, withdrawn_at: Hlc) -> bool {
-    let last = zero.increments.iter().map(|added| added.hlc).fold(zero.dot.hlc, Hlc::max);
-    let is_later_value = |it: &Sibling| it.base != CounterBase::Zero && it.dot.hlc > last;
+fn is_outdated(
+    zero: &Sibling,
+    new: &Register,
+    is_replaced: &dyn Fn(&Sibling, Dot) -> bool,
+) -> bool {
+    let is_later_value = |it: &Sibling| it.base != CounterBase::Zero && is_replaced(zero, it.dot);
     zero.base == CounterBase::Zero
-        && last <= withdrawn_at
         && new.siblings().iter().any(is_later_value)
         && new.siblings().iter().all(|it| it.dot != zero.dot)
 }

@@ -96,3 +96,37 @@ fn pushes_on_a_fallback_land_at_the_ends_of_the_list() {
         assert_eq!(run(cluster, 1, "LRANGE list 0 -1"), Value::Array(expected));
     });
 }
+
+#[test]
+fn value_set_on_a_fallback_replaces_a_counter() {
+    simulate(|| {
+        for has_backlog in [true, false] {
+            let cluster = &mut start(5, EVENTUAL, "");
+            for write in [
+                "INCRBY hits 500",
+                "HINCRBY hash f 500",
+                "HINCRBY hash g 500",
+                "ZINCRBY zset 500 m",
+            ] {
+                run(cluster, 1, &format!("KV.QUORUM W 3 {write}"));
+            }
+            cluster.partition(&REPLICAS, &[4, 5]);
+            settle();
+            for write in
+                ["SET hits 7", "INCR hits", "HSET hash f 7", "HINCRBY hash g 7", "ZADD zset 7 m"]
+            {
+                run(cluster, 4, write);
+            }
+            [4, 5]
+                .into_iter()
+                .filter(|_| !has_backlog)
+                .for_each(|node| drop_backlogs(cluster, node));
+            cluster.heal();
+            settle();
+            await_hints(cluster, "0");
+            let reads = ["GET hits", "HGET hash f", "HGET hash g", "ZSCORE zset m"];
+            let found = reads.map(|read| run(cluster, 1, &format!("KV.QUORUM R 3 {read}")));
+            assert_eq!(found, ["8", "7", "507", "7"].map(Value::bulk), "{has_backlog}");
+        }
+    });
+}

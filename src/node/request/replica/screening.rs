@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kvorum_anti_entropy::pending_sync::PendingSync;
-use kvorum_base::id::{MemberIndex, VnodeId};
+use kvorum_base::id::{Actor, MemberIndex, VnodeId};
 use kvorum_base::time::{Hlc, UnixMs};
 use kvorum_causality::context::CausalContext;
 use kvorum_causality::watermark::Watermark;
 use kvorum_ring::database::{flush_marker_scope, name_of};
 use kvorum_value::entry::Entry;
 use kvorum_value::omission::{Omission, OmissionSearch, ReplicaCopy, has_new_writes};
-use kvorum_value::outdated_increments::{self, CorrectedState};
+use kvorum_value::outdated_increments::{self, CorrectedState, correct_hint};
 use kvorum_value::record::{Record, encode_full_state};
 
 use super::dispute_queue::{Dispute, DisputeQueue, DisputedRemoval, DisputedState};
@@ -113,15 +113,27 @@ impl OmissionScreen {
             _ => return Ok(Screening::Merge),
         };
         let withdrawn_at = self.withdrawn_at(vnode);
-        if store.watermark(vnode).is_none() && sender.watermark.is_none() && withdrawn_at.is_none()
+        let is_hint = !routes.receives_writes(vnode, sender.peer);
+        let has_watermark = !store.watermark(vnode).is_none() || !sender.watermark.is_none();
+        if !has_watermark && withdrawn_at.is_none() && !is_hint
             || flush_marker_scope(key).is_some()
             || !routes.receives_writes(vnode, routes.me())
         {
             return Ok(Screening::Merge);
         }
         let (ours, watermark) = self.read_outline(batch, vnode, key)?;
-        if let Some(withdrawn_at) = withdrawn_at.filter(|_| ranges.is_none())
-            && let Some(corrected) = correct_increments(&ours, record, withdrawn_at)
+        let is_fallback = |actor: Actor| {
+            !routes.replicas(vnode).iter().any(|&it| actor.belongs_to(routes.node(it)))
+        };
+        if is_hint
+            && let Some(corrected) =
+                correct(&ours, record, |hint| correct_hint(&ours, hint, &is_fallback))
+        {
+            return Ok(Screening::MergeInstead(Box::new(corrected)));
+        }
+        if let Some(upto) = withdrawn_at
+            && let Some(corrected) =
+                correct(&ours, record, |it| outdated_increments::correct(&ours, it, upto))
         {
             return Ok(self.on_outdated_increments(state, corrected));
         }
@@ -230,11 +242,16 @@ impl OmissionScreen {
     }
 }
 
-fn correct_increments(ours: &Entry, theirs: &Record<'_>, upto: Hlc) -> Option<CorrectedState> {
+/// Calls `correction` with the whole state in `theirs`, if `ours` can have increments.
+fn correct<T>(
+    ours: &Entry,
+    theirs: &Record<'_>,
+    correction: impl FnOnce(&Entry) -> Option<T>,
+) -> Option<T> {
     match theirs {
         _ if !ours.is_live() => None,
-        Record::Plain(plain) => outdated_increments::correct(ours, &Entry::from_plain(plain), upto),
-        Record::FullState(entry) => outdated_increments::correct(ours, entry, upto),
+        Record::Plain(plain) => correction(&Entry::from_plain(plain)),
+        Record::FullState(entry) => correction(entry),
         _ => None,
     }
 }
