@@ -17,6 +17,7 @@ const START_AGAIN: &str = "Check the network, or start the node with its own set
 /// All problems of this module.
 pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
     let mut down = &facts.nodes(|member| member.presence == Presence::Unreachable) - &facts.foreign;
+    down.retain(|node| !facts.keyspace_conflicts.contains_key(node));
     let mut problems = Vec::from_iter(voters_lost(facts));
     problems.extend(awaited_members(facts));
     problems.extend(leaderless_groups(facts));

@@ -15,7 +15,19 @@ pub(super) fn problems(facts: &ClusterFacts) -> Vec<Problem> {
     let damaged = facts.reports().filter(|(_, it)| !it.damaged_files.is_empty());
     let damaged = damaged.filter(|(_, it)| has_peers || it.has_damage_in_use);
     let damaged = damaged.map(|(member, report)| files_damaged(member.node(), report, has_peers));
-    damaged.chain(facts.foreign.iter().map(|node| foreign_directory(facts, *node))).collect()
+    let foreign = facts.foreign.iter().map(|node| foreign_directory(facts, *node));
+    let unrelated =
+        facts.keyspace_conflicts.iter().filter(|(node, _)| !facts.foreign.contains(node));
+    let unrelated = unrelated.map(|(node, why)| unrelated_keyspaces(facts, *node, why));
+    damaged.chain(foreign).chain(unrelated).collect()
+}
+
+fn unrelated_keyspaces(facts: &ClusterFacts, node: NodeId, why: &str) -> Problem {
+    let summary = format!("The keyspaces of {node} keep it apart from {}.", facts.me);
+    Problem::new(ProblemKind::ForeignDirectory, Severity::Warning, summary)
+        .effect(format!("Its data is not merged, so {node} may have the only copy of some keys."))
+        .stopping(outages_without(facts, &[node].into()))
+        .advice(format!("{why}."))
 }
 
 fn files_damaged(node: NodeId, report: &HealthReport, has_peers: bool) -> Problem {

@@ -1,6 +1,6 @@
 //! The input of the diagnosis: the cluster as the asked node sees it, and the members' reports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_base::id::NodeId;
 use kvorum_membership::usage::MemberUsage;
@@ -20,6 +20,8 @@ pub struct ClusterFacts {
     pub members: Vec<MemberFacts>,
     /// The running nodes whose data directories share no history with that of the asked node.
     pub foreign: BTreeSet<NodeId>,
+    /// The nodes whose keyspaces are unrelated to its own, each with the cause and the remedies.
+    pub keyspace_conflicts: BTreeMap<NodeId, String>,
     /// The voters of the metadata group; empty while they are not known.
     pub voters: BTreeSet<NodeId>,
     /// The default keyspace's N, as configured.

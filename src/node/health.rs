@@ -273,6 +273,7 @@ impl<'a> HealthProbe<'a> {
             isolation: self.is_isolated().then(|| node.repair.unready_reason()).flatten(),
             members: members.collect(),
             foreign: node.cluster.histories.foreign_nodes(),
+            keyspace_conflicts: node.cluster.keyspace_conflicts(),
             voters: view.as_ref().map(|view| view.voters.clone()).unwrap_or_default(),
             replication_factor: document.map_or(topology.contract(), |it| it.contract).n(),
             has_had_peers: node.engine.node_state.has_known_peers(),

@@ -9,6 +9,7 @@
 //! Invariant: a node does not become quorum-eligible for the first time while an eligible peer has
 //! different settings.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
@@ -68,6 +69,8 @@ impl PeerMismatch {
 pub(crate) struct ConfigCheck {
     /// Indexed by member index.
     peers: [Mutex<PeerConfig>; MEMBERS_MAX],
+    /// The [conflicts](KeyspaceSummary::conflict) in the latest handshakes.
+    keyspace_conflicts: Mutex<BTreeMap<MemberIndex, String>>,
     any_differs: AtomicBool,
     /// Whether any peer's settings have matched since this process started.
     has_matched_peer: AtomicBool,
@@ -110,6 +113,7 @@ impl ConfigCheck {
     pub(crate) fn new(members: usize) -> ConfigCheck {
         ConfigCheck {
             peers: std::array::from_fn(|_| Mutex::default()),
+            keyspace_conflicts: Mutex::default(),
             any_differs: AtomicBool::new(false),
             has_matched_peer: AtomicBool::new(false),
             is_compatible: AtomicBool::new(members < 2),
@@ -124,6 +128,13 @@ impl ConfigCheck {
     pub(super) fn forget(&self, peer: MemberIndex) {
         *self.peers[usize::from(peer)].lock() = PeerConfig::Unknown;
         self.disowned_by[usize::from(peer)].store(false, Ordering::Release);
+        self.set_keyspace_conflict(peer, None);
+    }
+
+    fn set_keyspace_conflict(&self, peer: MemberIndex, conflict: Option<String>) {
+        let mut conflicts = self.keyspace_conflicts.lock();
+        conflicts.remove(&peer);
+        conflicts.extend(conflict.map(|why| (peer, why)));
     }
 
     /// Whether the check allows this node to be quorum-eligible.
@@ -253,6 +264,7 @@ impl Cluster {
         let conflict = other_fork.and_then(|_| {
             keyspaces().conflict((me, &topology), (node, handshake.epoch, &handshake.keyspaces))
         });
+        self.config_check.set_keyspace_conflict(peer, conflict.clone());
         self.histories.on_handshake(handshake.history.as_ref());
         let is_foreign = self.histories.on_claim(node, handshake.history.as_ref());
         let (mismatch, conflict) = match conflict {
@@ -380,6 +392,12 @@ impl Cluster {
     /// Peers whose settings conflict with this node's.
     pub fn differing_peers(&self) -> Vec<NodeId> {
         self.peers_matching(|config| matches!(config, PeerConfig::Differs(_)))
+    }
+
+    /// The peers whose keyspaces keep them apart, each with the cause and the remedies.
+    pub(crate) fn keyspace_conflicts(&self) -> BTreeMap<NodeId, String> {
+        let conflicts = self.config_check.keyspace_conflicts.lock();
+        conflicts.iter().map(|(&peer, why)| (self.routes.node(peer), why.clone())).collect()
     }
 
     /// What separates this node from its [`differing_peers`](Self::differing_peers).

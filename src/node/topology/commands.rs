@@ -292,7 +292,10 @@ impl TopologyService {
             ));
         }
         match self.cluster.histories.merge(node) {
-            true => Ok(format!("{node} may link now, and its data is merged")),
+            true => Ok(match self.cluster.keyspace_conflicts().get(&node) {
+                Some(why) => format!("{node} is accepted, but stays apart for now: {why}"),
+                None => format!("{node} may link now, and its data is merged"),
+            }),
             false => Err(format!(
                 "ERR {node} is not running on a foreign data directory, nothing was done"
             )),

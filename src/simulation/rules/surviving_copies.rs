@@ -168,8 +168,15 @@ fn create_unrelated_keyspaces(
     }
     settle();
     restart_on(cluster, 3, &disks[2]);
-    merge_third(cluster);
     settle();
+    let merged = run(cluster, 1, "KV.CLUSTER MERGE n3").text();
+    assert!(merged.contains("stays apart") && merged.contains("unrelated keyspaces"), "{merged}");
+    settle();
+    let problems = run(cluster, 1, "KV.DIAGNOSE").text();
+    assert!(
+        problems.contains("The keyspaces of n3") && !problems.contains("member-down"),
+        "{problems}"
+    );
     until("all nodes log the conflict", WITHIN, || {
         let has_logged = |node| cluster.log_text(node).contains("have unrelated keyspaces");
         (1..=3).all(has_logged).then_some(()).ok_or_else(String::new)
