@@ -65,6 +65,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause between two passes over a source that does not allow PSYNC.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// For so long a cut-over looks for clients that are still writing.
+const QUIET_TIME: Duration = Duration::from_millis(100);
+
 const IN_SYNC: &str = "in sync; to cut over, pause the source's writers and press Ctrl-C";
 
 struct Follower<'a> {
@@ -80,6 +83,8 @@ struct Follower<'a> {
     has_rounded_before: bool,
     /// Why a stream cannot go on. It waits until the spool is applied, which may be the only copy.
     divergence: Option<io::Error>,
+    /// Each primary's count of changes when the cut-over began.
+    change_counts: Vec<Option<u64>>,
 }
 
 /// One shard's stream on its way from the spool to the cluster.
@@ -126,6 +131,7 @@ pub fn follow(
         is_resumed,
         has_rounded_before,
         divergence: None,
+        change_counts: Vec::new(),
     }
     .run()?;
     spool.remove()
@@ -241,11 +247,37 @@ impl<'a> Follower<'a> {
         await_regions(self.target, self.report)?;
         self.checkpoint.held.release_all(self.target, self.report)?;
         await_regions(self.target, self.report)?;
-        self.report.notice(match self.checkpoint.has_gaps {
+        let is_still_written = self.is_source_still_written();
+        if is_still_written {
+            self.report.notice(
+                "warning: the source's writers are not paused, so Kvorum may lack their last writes; \
+                 --verify names the keys",
+            );
+        }
+        self.report.notice(match self.checkpoint.has_gaps || is_still_written {
             true => "Kvorum has all writes that could be copied: move the clients now",
             false => "Kvorum has all writes of the source: move the clients now",
         });
         remove_markers(self.target)
+    }
+
+    fn read_change_counts(&self) -> Vec<Option<u64>> {
+        let count_of = |shard: &ShardCheckpoint| {
+            SourceInfo::read(&mut self.source.connect_to_primary(&shard.slots).ok()?)
+                .ok()?
+                .change_count()
+        };
+        self.checkpoint.shards.iter().map(count_of).collect()
+    }
+
+    /// Whether a client has written since the cut-over began. Expiry does not count, unlike in offsets.
+    fn is_source_still_written(&self) -> bool {
+        if self.change_counts.iter().all(Option::is_none) {
+            return false;
+        }
+        thread::sleep(QUIET_TIME);
+        zip(self.read_change_counts(), &self.change_counts)
+            .any(|(now, before)| before.is_some() && now > *before)
     }
 
     /// Fails if the source is emptied, by the spooled snapshots or else by its present keys.
@@ -578,6 +610,7 @@ impl<'a> Follower<'a> {
             });
             if final_offsets.is_none() && self.cut_over.is_requested() {
                 final_offsets = Some(self.final_offsets(statuses, events)?);
+                self.change_counts = self.read_change_counts();
                 // More may have arrived meanwhile.
                 continue;
             }
@@ -727,6 +760,9 @@ impl<'a> Follower<'a> {
         self.claim_cluster(false)?;
         for pass in 1.. {
             let (is_last, started_at) = (self.cut_over.is_requested(), Instant::now());
+            if is_last {
+                self.change_counts = self.read_change_counts();
+            }
             let copied = self.check_source_not_emptied(false).and_then(|()| {
                 read_completely(self.source, self.report, |shards, report| {
                     copy_differences(self.source, shards, self.target, report)

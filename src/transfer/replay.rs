@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use kvorum_base::limits::{REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX};
+use kvorum_command::spec::error::TXN_TOO_LARGE;
 use kvorum_command::spec::parse::is_keyword;
 use kvorum_command::string::bloom;
 use kvorum_command::table::resolve;
@@ -99,11 +100,15 @@ struct TransactionBody {
 }
 
 impl TransactionBody {
-    fn push(&mut self, database: u64, args: &[Bytes], origin: Option<usize>) {
+    fn select(&mut self, database: u64) {
         if std::mem::replace(&mut self.database, database) != database {
             put_request(&mut self.requests, &["SELECT", &database.to_string()]);
             self.origins.push(None);
         }
+    }
+
+    fn push(&mut self, database: u64, args: &[Bytes], origin: Option<usize>) {
+        self.select(database);
         put_request(&mut self.requests, args);
         self.origins.push(origin);
     }
@@ -142,6 +147,8 @@ pub(super) struct Replayer<'t> {
     batch_commands: usize,
     batch_commands_max: usize,
     batch_size: usize,
+    /// Whether the batch has changed too much for one transaction, and is applied command by command.
+    is_batch_split: bool,
     /// The end of the last command that is known to be applied in each scope.
     applied: HashMap<MarkerScope, u64>,
     attempt: Option<ReplayAttempt>,
@@ -178,6 +185,7 @@ impl<'t> Replayer<'t> {
             batch_commands: 0,
             batch_commands_max: BATCH_COMMANDS_MIN,
             batch_size: 0,
+            is_batch_split: false,
             applied: position.last_marker.into_iter().collect(),
             attempt: None,
             has_failed_attempt: false,
@@ -350,6 +358,7 @@ impl<'t> Replayer<'t> {
                 }
             }
         }
+        self.is_batch_split = false;
         report.check_supported()
     }
 
@@ -411,17 +420,26 @@ impl<'t> Replayer<'t> {
             commands.retain(|command| end < Some(command.offsets.end));
             !commands.is_empty()
         });
-        let mut sent = Vec::new();
+        let (mut sent, is_split) = (Vec::new(), self.is_batch_split);
         for (&scope, commands) in &self.batch {
-            let body = self.build_transaction(&mut attempt, scope, commands, report)?;
+            // A marker cannot stand between the parts of one command.
+            let count =
+                commands.partition_point(|it| !is_split || it.offsets == commands[0].offsets);
+            let body = self.build_transaction(&mut attempt, scope, &commands[..count], report)?;
             send_transaction(&mut attempt.connection, &body.requests);
-            sent.push((scope, body.origins));
+            sent.push((scope, count, body.origins));
         }
         // Every reply is read, since only this attempt can learn of a command that has failed.
         let mut failure = None;
-        for (scope, origins) in sent {
+        for (scope, count, origins) in sent {
             let replies = match receive_transaction(&mut attempt.connection, origins.len())? {
                 Ok(replies) => replies,
+                Err(rejection)
+                    if !is_split && rejection.text.ends_with(TXN_TOO_LARGE.as_bytes()) =>
+                {
+                    self.is_batch_split = true;
+                    continue;
+                }
                 Err(rejection) => {
                     let index = rejection.request.and_then(|nth| origins[nth]).unwrap_or(0);
                     let command = &self.batch[&scope][index];
@@ -429,7 +447,7 @@ impl<'t> Replayer<'t> {
                     continue;
                 }
             };
-            let commands = self.batch.remove(&scope).unwrap_or_default();
+            let commands = Vec::from_iter(self.batch.entry(scope).or_default().drain(..count));
             for (reply, origin) in replies.into_iter().zip(origins) {
                 let Some(why) = failure_in(reply) else { continue };
                 let command = commands[origin.unwrap_or(0)].describe();
@@ -441,6 +459,7 @@ impl<'t> Replayer<'t> {
             self.position.last_marker = commands.last().map(|last| (scope, last.offsets.end));
             self.applied.extend(self.position.last_marker);
         }
+        self.batch.retain(|_, rest| !rest.is_empty());
         self.attempt = Some(attempt);
         failure.map_or(Ok(()), Err)
     }
@@ -454,6 +473,11 @@ impl<'t> Replayer<'t> {
         report: &mut TransferReport,
     ) -> Result<TransactionBody, BatchError> {
         let mut body = TransactionBody::default();
+        // The marker comes first, since no write may follow one that exceeds a transaction's size.
+        let first = *attempt.first_offsets.entry(scope).or_insert(commands[0].offsets.start);
+        let range = format!("{first}-{}", commands[commands.len() - 1].offsets.end);
+        let (key, field) = (self.scopes.marker_key(scope), attempt.marker_field.clone());
+        body.push(0, &["HSET".into(), key, field.into(), range.into()], None);
         for (index, command) in commands.iter().enumerate() {
             let mut push = |args: &[Bytes]| body.push(command.database, args, Some(index));
             for copy in &command.part.copies {
@@ -468,10 +492,7 @@ impl<'t> Replayer<'t> {
                 push(&["UNLINK".into(), copy.scratch.clone()]);
             }
         }
-        let first = *attempt.first_offsets.entry(scope).or_insert(commands[0].offsets.start);
-        let range = format!("{first}-{}", commands[commands.len() - 1].offsets.end);
-        let (key, field) = (self.scopes.marker_key(scope), attempt.marker_field.clone());
-        body.push(0, &["HSET".into(), key, field.into(), range.into()], None);
+        body.select(0);
         Ok(body)
     }
 

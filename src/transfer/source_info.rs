@@ -66,6 +66,11 @@ impl SourceInfo {
         info_value(&self.text, name)
     }
 
+    /// How many changes its clients have made since it last saved.
+    pub(super) fn change_count(&self) -> Option<u64> {
+        self.field("rdb_changes_since_last_save")?.parse().ok()
+    }
+
     pub(super) fn stream_end(&self) -> Option<StreamEnd> {
         // Before Redis 4, a stream had the id of its process.
         let id = self.field("master_replid").or(self.field("run_id"))?.to_owned();

@@ -130,6 +130,7 @@ impl<'a> Follower<'a> {
     /// Follows until a round that began after the request to stop is stored.
     pub fn run(mut self) -> io::Result<()> {
         for attempt in 1.. {
+            let is_last_attempt = self.stop.is_requested();
             let why = match self.follow_base() {
                 Ok(None) => break,
                 Ok(Some(reason)) => {
@@ -142,7 +143,10 @@ impl<'a> Follower<'a> {
             let is_hopeless = self.synced_at.is_none()
                 && (attempt >= FIRST_ATTEMPTS_MAX
                     || matches!(Setback::of(&why), Some(Setback::Retry(_))));
-            if Setback::of(&why).is_none() || is_hopeless || self.stop.is_requested() {
+            // A backup may notice its break only in the last round. An export keeps writers waiting.
+            let must_end =
+                is_last_attempt || self.stop.is_requested() && self.kind == FollowerKind::Export;
+            if Setback::of(&why).is_none() || is_hopeless || must_end {
                 return Err(why);
             }
             self.report.notice(&format!("beginning again with all keys: {why}"));
@@ -152,7 +156,9 @@ impl<'a> Follower<'a> {
             if why.to_string().ends_with(NAMES_OVERFLOW) {
                 self.shorten_interval();
             }
-            self.await_stable_members();
+            if !self.stop.is_requested() {
+                self.await_stable_members();
+            }
         }
         Ok(())
     }

@@ -97,6 +97,7 @@ pub fn export_to_server(
         attempts,
         evictions,
         clock_lead_ms: 0,
+        flushes: 0,
         indexes: TargetIndexes::default(),
     };
     let sink = (FollowerKind::Export, &mut export as &mut dyn FeedSink);
@@ -139,6 +140,8 @@ struct ServerExport<'a> {
     evictions: (u64, u64),
     /// How far the target's clock was ahead of this machine's when that base began.
     clock_lead_ms: i64,
+    /// How often the target had been flushed when the base began.
+    flushes: u64,
     indexes: TargetIndexes,
 }
 
@@ -407,6 +410,7 @@ impl FeedSink for ServerExport<'_> {
         self.indexes.is_in_doubt = true;
         report.libraries = start.catalog.libraries.len() as u64;
         self.with_writer(|export, writer| {
+            export.flushes = writer.count_flushes()?;
             let has_keys = export.claim(writer, &start)?;
             writer.set_aside = has_keys.then(|| SetAside::new(export.options.set_aside));
             let written = export.write_base((writer, feed), &start, report);
@@ -434,6 +438,10 @@ impl FeedSink for ServerExport<'_> {
             }
             writer.check_roles()?;
             let free = export.check_memory(writer, report)?;
+            // The marker shows only a flush of its own database and primary.
+            if writer.count_flushes()? != export.flushes {
+                return Err(Setback::Break("a client may have flushed the target".into()).into());
+            }
             // While it was ahead, it has removed keys early.
             if (writer.clock_lead_ms() - export.clock_lead_ms).abs() > CLOCK_LEAD_MAX_MS {
                 return Err(Setback::Break("the target's clock has stepped".into()).into());

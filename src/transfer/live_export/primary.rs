@@ -219,6 +219,19 @@ impl Primary {
         Ok((limit.saturating_sub(number("used_memory")), number("evicted_keys")))
     }
 
+    /// How often its clients have flushed it, as far as it says.
+    pub(super) fn count_flushes(&mut self) -> io::Result<u64> {
+        let reply = self.call(&[b"INFO", b"commandstats"])?;
+        let info = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default());
+        let calls = |name| {
+            info_value(&info, name)?.strip_prefix("calls=")?.split(',').next()?.parse::<u64>().ok()
+        };
+        Ok(["cmdstat_flushdb", "cmdstat_flushall", "cmdstat_swapdb"]
+            .into_iter()
+            .filter_map(calls)
+            .sum())
+    }
+
     pub(super) fn count_keys(&mut self) -> io::Result<u64> {
         let reply = self.call(&[b"INFO", b"keyspace"])?;
         let count =

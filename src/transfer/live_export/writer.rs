@@ -78,6 +78,10 @@ impl TargetWriter {
         })
     }
 
+    pub(super) fn count_flushes(&mut self) -> io::Result<u64> {
+        self.primaries.iter_mut().map(Primary::count_flushes).sum()
+    }
+
     /// By how many milliseconds the latest of their clocks was ahead when their memory was read.
     pub(super) fn clock_lead_ms(&self) -> i64 {
         self.primaries.iter().map(|primary| primary.clock_lead_ms).max().unwrap_or(0)

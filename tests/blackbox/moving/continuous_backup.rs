@@ -75,6 +75,19 @@ fn prefix_returns_after_a_flush_of_three_nodes() {
 }
 
 #[test]
+fn stop_after_an_unnoticed_break_stores_the_last_writes() {
+    let (mut cluster, temp) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let dir = temp.path().to_str().unwrap();
+    run_all(&mut cluster.client(1), "SET first write");
+    let backup = Follower::start_at(cluster.address(1).port(), &["backup", dir], "300");
+    assert!(cluster.terminate(1).success());
+    cluster.restart(1);
+    run_all(&mut cluster.client(1), "SET last write");
+    backup.stop(STOPPED);
+    await_stored(&cluster, dir, "last");
+}
+
+#[test]
 fn changes_restore_every_type_and_the_catalog_or_name_their_damage() {
     let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
     let temp = tempfile::tempdir().unwrap();

@@ -158,6 +158,24 @@ fn idempotent_entries_and_limited_trims_are_replayed_as_redis_logs_them() {
 }
 
 #[test]
+fn commands_that_change_too_much_for_one_transaction_are_replayed() {
+    let (cluster, dir) = (Cluster::start(1, 1, 1, 1), tempfile::tempdir().unwrap());
+    let (path, mut file) = (dir.path().join("appendonly.aof"), Vec::new());
+    let value = String::from_iter(std::iter::repeat_with(fastrand::alphanumeric).take(8 << 20));
+    encode(&["SELECT", "2"], &mut file);
+    (0..25).for_each(|nth| encode(&["HSET", "next", &nth.to_string(), &value], &mut file));
+    for command in ["INCR count", "RENAME next live", "INCR count"] {
+        encode(&command.split(' ').collect::<Vec<_>>(), &mut file);
+    }
+    fs::write(&path, file).unwrap();
+    succeed(&cluster, &["import", path.to_str().unwrap()]);
+    let found = cluster
+        .client(1)
+        .pipeline([["SELECT", "2"], ["HLEN", "live"], ["GET", "count"]].map(Vec::from));
+    assert_eq!(found.unwrap()[1..], [Value::Integer(25), Value::bulk("2")]);
+}
+
+#[test]
 fn append_only_directory_is_replayed_up_to_its_last_whole_transaction() {
     let (redis, cluster) =
         (Redis::start("appendonly yes\nappendfsync always"), Cluster::start(1, 1, 1, 1));

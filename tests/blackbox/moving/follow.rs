@@ -281,6 +281,29 @@ fn keys_are_compared_by_the_clock_of_the_cluster() {
 }
 
 #[test]
+fn cut_over_warns_of_writers_that_are_not_paused() {
+    for is_paused in [false, true] {
+        let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+        let (importer, is_stopped) = (Importer::start(&source, &cluster), AtomicBool::new(false));
+        let output = thread::scope(|scope| {
+            let (_stop, mut client) = (StopOnDrop(&is_stopped), source.client());
+            let is_stopped = &is_stopped;
+            scope.spawn(move || {
+                while !is_stopped.load(Ordering::Relaxed) {
+                    run_all(&mut client, "INCR count");
+                }
+            });
+            source.run(if is_paused { "CLIENT PAUSE 600000 WRITE" } else { "PING" });
+            let output = importer.cut_over();
+            source.run("CLIENT UNPAUSE");
+            output
+        });
+        assert_eq!(output.contains("writers are not paused"), !is_paused, "{output}");
+        assert_eq!(output.contains("all writes of the source"), is_paused, "{output}");
+    }
+}
+
+#[test]
 fn flush_by_a_client_makes_the_move_start_over() {
     for flush in ["FLUSHALL", "FLUSHDB", "SELECT 3\nFLUSHDB"] {
         let (source, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));

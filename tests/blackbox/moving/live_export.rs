@@ -197,6 +197,19 @@ fn target_that_clients_have_moved_to_is_left_alone() {
 }
 
 #[test]
+fn flush_of_another_database_than_the_markers_causes_a_new_base() {
+    let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
+    run_all(&mut cluster.client(1), "SET a 1\nSELECT 3\nSET b 1");
+    let exporter = Follower::start(&cluster, &["export", &redis.url()]);
+    run_all(&mut redis.client(), "SELECT 3\nFLUSHDB");
+    exporter.await_output("may have flushed the target");
+    let is_in_sync = || exporter.output().matches("in sync").count() == 2;
+    until("it is in sync again", TIMEOUT, || is_in_sync().then_some(()).ok_or_else(String::new));
+    exporter.stop(CUT_OVER);
+    assert_equal(&cluster, &redis.url());
+}
+
+#[test]
 fn target_reads_a_stream_with_a_string_at_the_edge_of_a_listpack_size() {
     let (redis, cluster) = (Redis::start(""), Cluster::start(1, 1, 1, 1));
     run_all(&mut cluster.client(1), &format!("XADD stream 1 f {} g v", "x".repeat(16_378)));
