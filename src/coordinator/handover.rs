@@ -220,6 +220,11 @@ impl Failover {
         self.is_caught_up() && !self.can_take_over()
     }
 
+    /// Whether every peer that was asked has declared the failed node dead too.
+    pub fn is_fenced(&self) -> bool {
+        !self.followers.is_pending() && self.unfenced.is_empty()
+    }
+
     /// Lets a successor take over although the failed node may still have followers.
     pub fn skip_fence(&mut self) {
         self.is_fence_skipped = true;

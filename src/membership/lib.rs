@@ -12,6 +12,7 @@
 
 pub mod actor_pool;
 mod clock_skew;
+pub mod cut_link;
 pub mod disk_stall;
 pub mod divergence;
 pub mod gossip;

@@ -88,7 +88,14 @@ impl Node {
                 self.replication.record_reply(peer, now);
             }
         }
+        self.poll_cut_links();
         self.repair.waivers.poll();
+    }
+
+    pub(super) fn poll_cut_links(&self) {
+        if self.cluster.poll_cut_links(&self.engine) {
+            self.replication.broadcast_status(&self.engine);
+        }
     }
 
     /// Handles a peer that had replaced this node, which has noticed no failure. With a time that is

@@ -709,6 +709,11 @@ impl Node {
         if belief != DeathVote::Alive {
             self.repair.on_declared_dead_by(peer, lost, belief == DeathVote::DeadAck);
         }
+        if belief == DeathVote::Alive {
+            // It yields before its failover ends, and so does not coordinate beside `lost`.
+            self.cluster.on_reached_by_peer(lost);
+            self.poll_cut_links();
+        }
         if belief != DeathVote::Dead {
             self.executor.router.on_unfollowed(batch, peer, std::iter::once(lost));
         } else {

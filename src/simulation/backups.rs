@@ -253,9 +253,10 @@ fn keys_without_a_replica_are_left_out_only_of_a_partial_backup() {
 #[test]
 fn backup_warns_of_a_member_that_serves_behind_a_cut_link() {
     simulate(|| {
-        let cluster = Cluster::with(Options::new(3, 3, 2, 2).together().args("--vnodes 4"));
+        let cluster =
+            Cluster::with(Options::new(4, 3, 2, 2).together().args("--vnodes 4 --layout together"));
         cluster.await_settled();
-        cluster.partition(&[1], &[2]);
+        super::rules::split_coordinators(&cluster);
         write_through(&cluster, 2, ["key".to_owned()].into_iter());
         for node in [1, 3] {
             let (started, _) = back_up_with(&cluster, node, "");

@@ -27,6 +27,7 @@ use kvorum_coordinator::handover::Failover;
 use kvorum_coordinator::proofs::Proofs;
 use kvorum_coordinator::reachability::Reachability;
 use kvorum_coordinator::routing_table::RoutingTable;
+use kvorum_membership::cut_link::CutLinkDetector;
 use kvorum_membership::gossip::{Effect, Gossip, GossipView, MemberState, Options};
 use kvorum_membership::heartbeat::GossipReport;
 use kvorum_membership::peer_state::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
@@ -56,6 +57,7 @@ struct MemberEntry {
     is_far_behind: bool,
     /// What must happen before others take over, once this node has declared the member dead.
     succession: Failover,
+    cut_link: CutLinkDetector,
 }
 
 /// The latest load sample and the counters that it was computed from.
@@ -98,9 +100,13 @@ pub const fn state_name(state: MemberState) -> &'static str {
 
 impl MemberEntry {
     fn new() -> MemberEntry {
-        let (state, succession) =
-            (PeerStateMachine::new(RECONNECT_TIMEOUT_MS), Failover::default());
-        MemberEntry { state, is_clock_skewed: false, is_far_behind: false, succession }
+        MemberEntry {
+            state: PeerStateMachine::new(RECONNECT_TIMEOUT_MS),
+            is_clock_skewed: false,
+            is_far_behind: false,
+            succession: Failover::default(),
+            cut_link: CutLinkDetector::default(),
+        }
     }
 
     fn reachability(&self) -> Reachability {
@@ -312,9 +318,10 @@ impl Cluster {
         has_changed
     }
 
-    /// Whether other members too miss `peer`, or it has said goodbye.
+    /// Whether other members too miss `peer` and none reaches it, or it has said goodbye.
     pub(super) fn is_confirmed_dead(&self, peer: MemberIndex) -> bool {
-        self.members.entries[usize::from(peer)].lock().state.is_suspicion_enough()
+        let entry = self.members.entries[usize::from(peer)].lock();
+        entry.state.is_suspicion_enough() && !entry.cut_link.is_cut()
     }
 
     /// Whether `peer` is away for all members, and not only behind a cut link.
@@ -345,6 +352,40 @@ impl Cluster {
     pub(crate) fn on_declared_dead(&self, peer: MemberIndex, lost: MemberIndex, too: bool) {
         let mut entry = self.members.entries[usize::from(lost)].lock();
         entry.succession.on_declared_dead(peer, too, self.monotonic_now());
+        if entry.succession.is_fenced() {
+            entry.cut_link.reset();
+        }
+    }
+
+    /// Records that another member still reaches `lost`, which this node has declared dead.
+    pub(crate) fn on_reached_by_peer(&self, lost: MemberIndex) {
+        let mut entry = self.members.entries[usize::from(lost)].lock();
+        entry.cut_link.on_reached_by_peer(self.monotonic_now());
+    }
+
+    /// Yields while others reach a member of this region that this node does not. Returns whether
+    /// that has changed.
+    pub(crate) fn poll_cut_links(&self, engine: &Engine) -> bool {
+        let (now, mut has_one) = (self.monotonic_now(), false);
+        for peer in self.peers().filter(|&peer| !self.routes.is_remote(peer)) {
+            let relayed_ms = self.seen_by_others_ms(self.routes.node(peer));
+            let cut_link = &mut self.members.entries[usize::from(peer)].lock().cut_link;
+            match self.has_link(peer) {
+                true => cut_link.reset(),
+                false => cut_link
+                    .on_tick(relayed_ms.map(|ms| MonotonicMs(now.0.saturating_sub(ms))), now),
+            }
+            has_one |= cut_link.is_cut();
+        }
+        let has_changed = self.has_cut_link.swap(has_one, Ordering::AcqRel) != has_one;
+        if has_changed {
+            info!(
+                has_cut_link = has_one,
+                "a node with a cut link coordinates only what no other can"
+            );
+            self.update_local_state(engine);
+        }
+        has_changed
     }
 
     /// Records that `peer` asks whether this node has also declared `lost` dead.
@@ -444,6 +485,7 @@ impl Cluster {
         let is_far_behind = !self.unsettled.common_proofs().covers(Proofs::ALL_CAUGHT_UP)
             || self.is_undersized.load(Ordering::Acquire)
             || self.is_building_indexes.load(Ordering::Acquire)
+            || self.has_cut_link.load(Ordering::Acquire)
             || self.has_much_damage.load(Ordering::Acquire);
         let was_far_behind = std::mem::replace(&mut entry.is_far_behind, is_far_behind);
         let is_current = self.unsettled.read(PendingSync::is_quorum_eligible)

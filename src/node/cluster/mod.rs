@@ -86,6 +86,8 @@ pub struct Cluster {
     pub(super) config_check: ConfigCheck,
     /// Whether this node yields to others because it is full at a lower `maxmemory` than theirs.
     pub(super) is_undersized: AtomicBool,
+    /// Whether it yields because others reach a member that it does not.
+    pub(crate) has_cut_link: AtomicBool,
     /// Whether this node has started, and has yet to build its search indexes. It then coordinates
     /// only what no other node can.
     pub(super) is_building_indexes: AtomicBool,
@@ -139,6 +141,7 @@ impl Cluster {
             seed: node_state.seed(),
             config_check: ConfigCheck::new(nodes.len()),
             is_undersized: AtomicBool::new(false),
+            has_cut_link: AtomicBool::new(false),
             is_building_indexes: AtomicBool::new(false),
             has_much_damage: AtomicBool::new(false),
             is_dropping_keys: AtomicBool::new(false),

@@ -451,7 +451,8 @@ impl GroupDriver {
         self.update_ranks();
     }
 
-    /// A replica with much damage or too low a `maxmemory` has no rank. Its peers see it as far behind.
+    /// A replica with much damage, a cut link or too low a `maxmemory` has no rank. Its peers see it as
+    /// far behind.
     fn update_ranks(&mut self) {
         let StoreLoader { node, group, .. } = &self.handle.loader;
         let (cluster, mut ranks) =
@@ -460,6 +461,7 @@ impl GroupDriver {
             Some(_) if node == cluster.id() => {
                 !cluster.has_much_damage.load(Ordering::Acquire)
                     && !cluster.is_undersized.load(Ordering::Acquire)
+                    && !cluster.has_cut_link.load(Ordering::Acquire)
             }
             peer => peer.is_none_or(|peer| !cluster.is_far_behind(peer)),
         });

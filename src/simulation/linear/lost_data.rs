@@ -163,7 +163,9 @@ fn recover_is_refused_while_a_linked_member_follows_a_leader() {
     simulate(|| {
         let (cluster, leader) = start(options(3, ""));
         let [cut_off, _] = others(leader);
-        cluster.partition(&[cut_off], &[leader]);
+        // Once the leader notices a cut link, it hands over to the third node.
+        cluster.stall(&[cut_off], &[leader]);
+        cluster.stall(&[leader], &[cut_off]);
         await_down(&cluster, cut_off);
         assert_eq!(run(&cluster, leader, "SET key kept"), Value::ok());
         let client = Client::connect_within(cluster.address(cut_off), Duration::from_secs(60));

@@ -135,28 +135,28 @@ fn stream_resumes_after_a_cut_without_anti_entropy() {
         let cluster = Cluster::with(options(""));
         await_caught_up(&cluster, &[1, 2, 3], 2);
         let gaps = total(&cluster, &[1, 2, 3], "stream_gaps");
-        let exchanges = || [1, 3].map(|node| number(&cluster, node, "exchanges"));
+        let exchanges = || [1, 2].map(|node| number(&cluster, node, "exchanges"));
         for round in 0..3 {
             let compared = exchanges();
             let resumed = total(&cluster, &[1, 3], "streams_resumed");
             let changes = total(&cluster, &[1, 3], "stream_changes_resumed");
-            cluster.partition(&[1], &[3]);
+            cluster.partition(&[1, 2], &[3]);
             until("both see it", CATCH_UP_TIMEOUT, || {
                 let peers = (
                     number(&cluster, 1, "connected_peers"),
                     number(&cluster, 3, "connected_peers"),
                 );
-                if peers == (1, 1) { Ok(()) } else { Err(format!("{peers:?} peers")) }
+                if peers == (1, 0) { Ok(()) } else { Err(format!("{peers:?} peers")) }
             });
             // The lost link itself triggers exchanges, which would ship any write that they overlap.
             until("nothing is left to compare", CATCH_UP_TIMEOUT, || {
                 let have_begun =
                     exchanges().iter().zip(compared).all(|(&now, before)| now > before);
-                let left = total(&cluster, &[1, 2, 3], "vnodes_unsettled");
+                let left = total(&cluster, &[1, 2], "vnodes_unsettled");
                 if have_begun && left == 0 { Ok(()) } else { Err(format!("{left} vnodes")) }
             });
             let mut written = set(&mut cluster.client(1), pairs(&format!("a{round}"), 500, 50));
-            written.extend(set(&mut cluster.client(3), pairs(&format!("c{round}"), 500, 50)));
+            written.extend(set(&mut cluster.client(2), pairs(&format!("c{round}"), 500, 50)));
             assert!(written.len() > 500, "{} were acknowledged", written.len());
             let shipped = total(&cluster, &[1, 2, 3], "exchange_entries_sent");
             cluster.heal();
@@ -166,7 +166,7 @@ fn stream_resumes_after_a_cut_without_anti_entropy() {
             }
             let now_shipped = total(&cluster, &[1, 2, 3], "exchange_entries_sent");
             assert_eq!(now_shipped, shipped, "in round {round}");
-            assert_eq!(total(&cluster, &[1, 3], "streams_resumed"), resumed + 2);
+            assert_eq!(total(&cluster, &[1, 3], "streams_resumed"), resumed + 3);
             assert!(total(&cluster, &[1, 3], "stream_changes_resumed") > changes);
         }
         assert_eq!(total(&cluster, &[1, 2, 3], "stream_gaps"), gaps);

@@ -109,8 +109,17 @@ fn blocking_pop_whose_reply_is_lost_does_not_answer_that_nothing_was_done() {
 fn pop_behind_a_cut_link_to_the_coordinator_does_not_wait_in_vain() {
     simulate(|| {
         for level in [EVENTUAL, QUORUM] {
-            let cluster = &start(3, level, "");
+            let cluster = &start(4, level, "");
             cluster.partition(&[1], &[3]);
+            settle();
+            run(cluster, 3, "RPUSH queue a");
+            assert_eq!(
+                run(cluster, 3, "BLPOP queue 5").last_string(),
+                Some(&b"a"[..]),
+                "n2 coordinates"
+            );
+            // Now all replicas yield, so the first one coordinates.
+            cluster.partition(&[2], &[4]);
             settle();
             run(cluster, 3, "RPUSH queue a");
             let reply = cluster.client(3).run("BLPOP queue 5").unwrap();

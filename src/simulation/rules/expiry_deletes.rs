@@ -11,8 +11,8 @@ use crate::support::poll::until;
 
 use super::memory_limits::info_field;
 use super::{
-    EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, random_text, run, run_each, settle, start,
-    try_run,
+    EVENTUAL, QUORUM, VNODES, WITHIN, await_equal, random_text, run, run_each, settle,
+    split_coordinators, start, try_run,
 };
 
 /// Longer than the TTLs here, and the ten seconds that an expired key waits for the watermark.
@@ -143,11 +143,10 @@ fn unreplicated_ttl_of_a_failed_coordinator_deletes_no_key_that_the_others_keep_
     });
 }
 
-/// Cuts only the link between n1 and n2, so that both coordinate, and has n2 remove TTLs.
+/// Makes both n1 and n2 coordinate, and has n2 remove TTLs.
 fn persist_behind_cut_link(cluster: &Cluster, keys: &[&str]) {
     await_equal(cluster);
-    cluster.partition(&[1], &[2]);
-    settle();
+    split_coordinators(cluster);
     // The exchanges of the failover are over, so n1 learns nothing more.
     settle();
     keys.iter().for_each(|key| run_each(cluster, 2, 0..KEYS, &format!("PERSIST {key}:#")));
@@ -157,7 +156,7 @@ fn persist_behind_cut_link(cluster: &Cluster, keys: &[&str]) {
 fn write_that_keeps_a_ttl_restores_none_that_another_coordinator_has_removed() {
     simulate(|| {
         let writes = ["APPEND a:# x", "SET b:# x KEEPTTL", "SETRANGE c:# 0 x", "RENAME d:# e:#"];
-        let (cluster, kinds) = (&start(3, EVENTUAL, ""), ["a", "b", "c", "d"]);
+        let (cluster, kinds) = (&start(4, EVENTUAL, ""), ["a", "b", "c", "d"]);
         kinds.iter().for_each(|it| run_each(cluster, 1, 0..KEYS, &format!("SET {it}:# v EX 900")));
         persist_behind_cut_link(cluster, &kinds);
         writes.iter().for_each(|words| run_each(cluster, 1, 0..KEYS, words));
@@ -175,7 +174,7 @@ fn write_to_a_key_that_looks_expired_keeps_what_another_coordinator_has_extended
     const KINDS: [&str; 4] = ["plain", "multi", "script", "pipeline"];
     simulate(|| {
         for level in [EVENTUAL, QUORUM] {
-            let (cluster, began) = (&start(3, level, ""), Instant::now());
+            let (cluster, began) = (&start(4, level, ""), Instant::now());
             for kind in KINDS.into_iter().chain(["gone"]) {
                 run_each(cluster, 1, 0..KEYS, &format!("RPUSH {kind}:# 0"));
                 run_each(cluster, 1, 0..KEYS, &format!("EXPIRE {kind}:# 30"));
@@ -230,7 +229,7 @@ fn write_volatile(cluster: &Cluster, numbers: std::ops::Range<u64>) {
 fn coordinator_evicts_no_key_whose_ttl_another_has_removed() {
     simulate(|| {
         for level in [EVENTUAL, QUORUM] {
-            let cluster = &start(3, level, VOLATILE_CACHE);
+            let cluster = &start(4, level, VOLATILE_CACHE);
             run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 9000");
             persist_behind_cut_link(cluster, &["kept"]);
             let problems = run(cluster, 3, "KV.DIAGNOSE").text();
@@ -238,7 +237,7 @@ fn coordinator_evicts_no_key_whose_ttl_another_has_removed() {
             write_volatile(cluster, 0..150);
             assert!(!cluster.log_text(1).contains("too many expired or evictable keys"));
             assert_persisted_after_healing(cluster);
-            assert!(info_field(cluster, 1, "evicted_keys") > 0);
+            assert!((1..=3).any(|node| info_field(cluster, node, "evicted_keys") > 0));
         }
     });
 }
@@ -248,7 +247,7 @@ fn coordinator_evicts_no_key_whose_ttl_another_has_removed() {
 fn cache_at_maxdisk_evicts_no_key_whose_ttl_another_coordinator_has_removed() {
     simulate(|| {
         for level in [EVENTUAL, QUORUM] {
-            let cluster = &start(3, level, &format!("{VOLATILE_CACHE} --maxdisk 4mb"));
+            let cluster = &start(4, level, &format!("{VOLATILE_CACHE} --maxdisk 4mb"));
             run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 9000");
             persist_behind_cut_link(cluster, &["kept"]);
             write_volatile(cluster, 0..400);
@@ -336,7 +335,7 @@ fn persist_in_a_full_cache_undoes_no_write_of_the_other_side() {
 #[test]
 fn coordinator_without_room_deletes_no_key_whose_ttl_another_has_removed() {
     simulate(|| {
-        let cluster = &start(3, EVENTUAL, "--maxmemory 1mb");
+        let cluster = &start(4, EVENTUAL, "--maxmemory 1mb");
         let value = random_text(10_000);
         run_each(cluster, 1, 0..KEYS, &format!("SET gone:# {value} EX 30"));
         run_each(cluster, 1, 0..KEYS, "SET kept:# v EX 30");
@@ -360,11 +359,11 @@ fn assert_persisted_after_healing(cluster: &Cluster) {
 fn volatile_cache_stays_bounded_with_or_without_a_proof() {
     simulate(|| {
         for (is_member_down, keys_max) in [(true, 105), (false, 230)] {
-            let cluster = &mut start(3, EVENTUAL, VOLATILE_CACHE);
+            let cluster = &mut start(if is_member_down { 3 } else { 4 }, EVENTUAL, VOLATILE_CACHE);
             write_volatile(cluster, 0..120);
             match is_member_down {
                 true => cluster.kill(3),
-                false => cluster.partition(&[1], &[2]),
+                false => split_coordinators(cluster),
             }
             write_volatile(cluster, 120..420);
             let keys = 420 - info_field(cluster, 1, "evicted_keys");

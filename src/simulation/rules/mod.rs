@@ -197,6 +197,14 @@ fn drop_backlogs(cluster: &mut Cluster, node: usize) {
     cluster.launch(node);
 }
 
+/// Makes both n1 and n2 of four nodes coordinate, with n3 as their replica. That takes further cut
+/// links, or n3 would coordinate for both. No hint passes from one to the other by n4.
+pub(super) fn split_coordinators(cluster: &Cluster) {
+    cluster.partition(&[2, 3], &[4]);
+    cluster.partition(&[1], &[2]);
+    settle();
+}
+
 /// Lets the nodes react to a fault in all ways that they have.
 fn settle() {
     thread::sleep(SETTLING_TIME);

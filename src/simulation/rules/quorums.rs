@@ -11,7 +11,8 @@ use crate::support::poll::until;
 
 use super::{
     EVENTUAL, QUORUM, ROUND_TRIP, WITHIN, assert_never_wrong, await_equal, drop_backlogs,
-    fill_vnodes, random_text, run, run_each, settle, slow_down_links, start, try_run,
+    fill_vnodes, random_text, run, run_each, settle, slow_down_links, split_coordinators, start,
+    try_run,
 };
 
 #[test]
@@ -27,9 +28,8 @@ fn write_that_reaches_no_second_replica_is_not_acknowledged() {
 #[test]
 fn two_coordinators_at_quorum_see_each_others_writes() {
     simulate(|| {
-        let cluster = &start(3, QUORUM, "");
-        cluster.partition(&[1], &[2]);
-        settle();
+        let cluster = &start(4, QUORUM, "");
+        split_coordinators(cluster);
         for count in 1..=6 {
             assert_eq!(run(cluster, count as usize % 2 + 1, "INCR counter"), Value::Integer(count));
         }
@@ -391,13 +391,55 @@ fn coordinator_that_returns_from_an_outage_edits_no_stale_value() {
 
 /// n3 reaches both n1 and n2, and each of those coordinates for its own clients.
 #[test]
-fn two_coordinators_behind_one_cut_link_keep_each_others_edits() {
+fn two_coordinators_keep_each_others_edits() {
     simulate(|| {
-        let cluster = &start(3, EVENTUAL, "");
-        cluster.partition(&[1], &[2]);
-        settle();
+        let cluster = &start(4, EVENTUAL, "");
+        split_coordinators(cluster);
         for len in 1..=6 {
             assert_eq!(run(cluster, len as usize % 2 + 1, "APPEND log x"), Value::Integer(len));
+        }
+    });
+}
+
+/// n3 reaches both n1 and n2. Their clients edit one string all the time.
+#[test]
+fn overlapping_edits_at_both_ends_of_a_cut_link_are_all_kept() {
+    simulate(|| {
+        for (level, is_silent) in
+            [EVENTUAL, QUORUM].into_iter().flat_map(|it| [(it, false), (it, true)])
+        {
+            let cluster = &start(3, level, "");
+            settle();
+            let (mut clients, mut acknowledged) =
+                ([1, 2, 3].map(|it| cluster.client(it)), Vec::new());
+            for round in 0..400 {
+                match (round, is_silent) {
+                    (20, false) => cluster.partition(&[1], &[2]),
+                    (20, true) => {
+                        [(1, 2), (2, 1)].into_iter().for_each(|(a, b)| cluster.stall(&[a], &[b]))
+                    }
+                    (250, _) => cluster.heal(),
+                    _ => {}
+                }
+                let edits = [1, 2, 3].map(|node| format!("<{round}-{node}>"));
+                for (client, edit) in clients.iter_mut().zip(&edits) {
+                    client.send(&["APPEND", "log", edit]).unwrap();
+                }
+                for (node, edit) in (1..).zip(edits) {
+                    match clients[node - 1].receive() {
+                        Ok(reply) => {
+                            acknowledged.extend(reply.error_code().is_none().then_some(edit))
+                        }
+                        Err(_) => clients[node - 1] = cluster.client(node),
+                    }
+                }
+                thread::sleep(Duration::from_millis(40));
+            }
+            await_equal(cluster);
+            let log = run(cluster, 3, "GET log").text();
+            assert!(acknowledged.len() > 1_150, "{}", acknowledged.len());
+            acknowledged.retain(|edit| !log.contains(edit));
+            assert_eq!(acknowledged, [""; 0], "{level:?}, silent: {is_silent}");
         }
     });
 }

@@ -56,7 +56,9 @@ impl Scripting {
         if self.cluster.is_default_linear() || !is_serving {
             return LibraryVersion::Remote(batch.monotonic, None);
         }
-        let is_settled = self.cluster.is_settled(vnode);
+        // A node without a link to this one does not wait for it to store a change.
+        let is_settled =
+            self.cluster.is_settled(vnode) && !self.cluster.may_have_second_coordinator(vnode);
         let state = self.engine.store.read_unless_busy(
             vnode,
             batch.now,
