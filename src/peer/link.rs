@@ -22,7 +22,7 @@ use kvorum_base::id::{Boot, NodeId};
 use kvorum_net::listener::{Accepted, Listener};
 use kvorum_net::stream::{Stream, StreamWriter};
 use kvorum_runtime::lock::{Mutex, RwLock};
-use kvorum_runtime::task::TaskSet;
+use kvorum_runtime::task::{TaskSet, catch_panic};
 use kvorum_runtime::time::{Instant, sleep, timeout};
 use kvorum_runtime::{debug, info, warn};
 
@@ -313,7 +313,8 @@ async fn connect_loop(shared: Arc<LinksShared>, slot: Arc<LinkSlot>) {
         };
         match attempt {
             Ok((link, socket)) => {
-                if shared.run(link, socket).await {
+                // The handler runs forwarded requests. A bug in one must not end the link for good.
+                if catch_panic(shared.run(link, socket)).await == Some(true) {
                     wait = reconnect_min;
                 }
             }

@@ -4,7 +4,8 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::{Pin, pin};
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::task::{Context, Poll};
@@ -83,6 +84,18 @@ fn spawn_boxed<T: Send + 'static>(mut task: BoxedFuture<T>) -> Task<T> {
         }
         polled
     })))
+}
+
+/// Runs a future. Returns `None` if it has panicked, so that the calling task outlives that.
+pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    // A simulation must fail.
+    if_simulated!(Some(work.await));
+    poll_fn(|context| match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context))) {
+        Ok(polled) => polled.map(Some),
+        Err(_) => Poll::Ready(None),
+    })
+    .await
 }
 
 /// Has `hook` called on a thread that may be idle for long from now on, because another has
@@ -314,5 +327,19 @@ impl TaskThread {
             drop(stop);
             let _ = spawn_blocking(move || thread.join()).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn task_outlives_a_panic_that_it_catches() {
+        let divide = async |by: u8| {
+            yield_now().await;
+            6 / by
+        };
+        assert_eq!((catch_panic(divide(0)).await, catch_panic(divide(2)).await), (None, Some(3)));
     }
 }

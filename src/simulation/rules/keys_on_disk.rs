@@ -197,3 +197,23 @@ fn coordinator_that_cannot_write_its_page_file_evicts_no_key() {
         assert_eq!(run(&cluster, 2, "DBSIZE"), Value::Integer(written));
     });
 }
+
+/// A marker that several actors have written is an entry, and the absent member keeps it one.
+#[test]
+fn flush_replaces_a_marker_that_has_moved_to_disk() {
+    simulate(|| {
+        let cluster = &mut start(3, EVENTUAL, "--maxmemory 300kb");
+        cluster.kill(3);
+        for _ in 0..3 {
+            run_each(cluster, 1, 0..50, "SET small:# 1");
+            run(cluster, 1, "FLUSHALL");
+            assert!(cluster.terminate(1).success());
+            cluster.launch(1);
+            settle();
+        }
+        run_each(cluster, 1, 0..1_000, &format!("SET key:# {}", random_text(2_000)));
+        settle();
+        run(cluster, 1, "FLUSHALL");
+        assert_eq!(run(cluster, 2, "DBSIZE"), Value::Integer(0));
+    });
+}

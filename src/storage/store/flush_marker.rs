@@ -248,6 +248,9 @@ impl VnodeWrite<'_> {
         }
         seen.encode(&mut value);
         let put = Mutation::Put { value: value.into(), expire: Expire::Clear };
+        if self.needs_load(&key, &put) && self.load_locked(&key).is_err() {
+            return false;
+        }
         self.apply(&key, &put, actor, out).expect("a SET cannot exceed the sibling limit");
         self.record_flush(scope, &seen);
         survivors.internal.push(key.to_vec());
