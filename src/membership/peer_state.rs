@@ -125,6 +125,11 @@ impl PeerStateMachine {
         self.suspicion == Suspicion::Confirmed && (self.is_eligible || !self.reported_ineligible)
     }
 
+    /// Whether the peer serves, but stays out of the routes until it has what it missed.
+    pub fn is_catching_up(&self) -> bool {
+        self.status == PeerStatus::Returning && (self.is_eligible || !self.reported_ineligible)
+    }
+
     /// Whether going down from `before` to the current status needs a failover. Even a peer that was
     /// still returning may have sent others writes that this node lacks. But one that has said all
     /// along that it lacks data has coordinated nothing, and its links may break again and again.

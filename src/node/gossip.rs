@@ -89,6 +89,9 @@ impl Node {
             }
         }
         self.poll_cut_links();
+        if self.cluster.poll_displacement(&self.engine) {
+            self.replication.broadcast_status(&self.engine);
+        }
         self.repair.waivers.poll();
     }
 

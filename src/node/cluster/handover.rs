@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::engine::Engine;
+use kvorum_anti_entropy::pending_sync::PendingSync;
 use kvorum_anti_entropy::pending_sync::partial_repair::RepairStatus;
 use kvorum_base::id::{MemberIndex, NodeId};
 use kvorum_base::time::MonotonicMs;
@@ -43,6 +44,10 @@ const PAUSE_THRESHOLD_MS: u64 = 500;
 
 /// How long to wait for the gossip thread to detect a pause after the process resumes.
 const PAUSE_DETECTION_WAIT_MS: u64 = 100;
+
+/// After this long, a peer that runs has a link again, or that counts as
+/// [cut](kvorum_membership::cut_link).
+const RELINK_WAIT_MS: u64 = 2_000;
 
 /// Shutdown phases: running, starting no new requests, announcing the shutdown to peers, and
 /// holding no requests any more.
@@ -159,6 +164,8 @@ pub(crate) struct HandoverState {
     is_on_standby: AtomicBool,
     /// Whether an unknown peer may have replaced this node as coordinator.
     may_be_replaced: AtomicBool,
+    /// When this node returned from isolation, while it leaves coordination to its successor.
+    displaced_at: Mutex<Option<MonotonicMs>>,
     /// Monotonic time of the last gossip tick.
     last_gossip_tick: AtomicU64,
     /// The current shutdown phase.
@@ -178,6 +185,7 @@ impl HandoverState {
             own: Mutex::default(),
             is_on_standby: AtomicBool::new(false),
             may_be_replaced: AtomicBool::new(false),
+            displaced_at: Mutex::default(),
             last_gossip_tick: AtomicU64::new(u64::MAX),
             shutdown_phase: AtomicU8::new(RUNNING),
             awaits_step_back: none(),
@@ -265,7 +273,13 @@ impl Cluster {
 
     /// Handles a reconnected `peer` that replaced this node as coordinator in the meantime.
     pub(crate) fn on_replaced(&self, peer: MemberIndex, engine: &Engine) {
-        // If each declared the other dead, neither has priority.
+        // If each declared the other dead, only a node that was alone gives way.
+        let is_eligible = |it| self.routes.reachability(it).is_quorum_eligible();
+        let is_local = |it: &MemberIndex| !self.routes.is_remote(*it);
+        if is_local(&peer) && !self.peers().filter(is_local).any(is_eligible) {
+            *self.handover.displaced_at.lock() = Some(self.monotonic_now());
+            self.update_local_state(engine);
+        }
         if self.routes.reachability(peer).is_quorum_eligible()
             && self.is_quorum_eligible(engine)
             && (!self.routes.is_remote(peer) || self.may_displace_a_region())
@@ -276,6 +290,29 @@ impl Cluster {
             drop(own);
             self.update_local_state(engine);
         }
+    }
+
+    /// Whether this node yields because it has just returned from isolation.
+    pub(super) fn is_displaced(&self) -> bool {
+        self.handover.displaced_at.lock().is_some()
+    }
+
+    /// Ends that once it has caught up, and can ask its successor to step back. Returns whether so.
+    pub(crate) fn poll_displacement(&self, engine: &Engine) -> bool {
+        let Some(since) = *self.handover.displaced_at.lock() else { return false };
+        let may_yet_link = self.monotonic_now().since(since) < RELINK_WAIT_MS;
+        let is_awaited = |peer| match self.has_link(peer) {
+            true => self.is_catching_up(peer),
+            false => may_yet_link,
+        };
+        if self.peers().filter(|&peer| !self.routes.is_remote(peer)).any(is_awaited)
+            || !self.unsettled.read(PendingSync::is_settled)
+        {
+            return false;
+        }
+        self.handover.displaced_at.lock().take_if(|at| *at == since);
+        self.update_local_state(engine);
+        true
     }
 
     /// This node's region has gained a node, perhaps the one that completes its write quorum.

@@ -329,6 +329,11 @@ impl Cluster {
         !self.routes.reachability(peer).is_linked() && self.is_confirmed_dead(peer)
     }
 
+    /// See [`PeerStateMachine::is_catching_up`].
+    pub(super) fn is_catching_up(&self, peer: MemberIndex) -> bool {
+        self.members.entries[usize::from(peer)].lock().state.is_catching_up()
+    }
+
     /// See [`PeerStateMachine::crashed_at`].
     pub(crate) fn crashed_at(&self, peer: MemberIndex) -> Option<MonotonicMs> {
         self.members.entries[usize::from(peer)].lock().state.crashed_at()
@@ -369,8 +374,11 @@ impl Cluster {
         let (now, mut has_one) = (self.monotonic_now(), false);
         for peer in self.peers().filter(|&peer| !self.routes.is_remote(peer)) {
             let relayed_ms = self.seen_by_others_ms(self.routes.node(peer));
+            let is_catching_up = self.is_catching_up(peer);
             let cut_link = &mut self.members.entries[usize::from(peer)].lock().cut_link;
             match self.has_link(peer) {
+                // Until then a handover would not ask the peer to step back.
+                true if is_catching_up => {}
                 true => cut_link.reset(),
                 false => cut_link
                     .on_tick(relayed_ms.map(|ms| MonotonicMs(now.0.saturating_sub(ms))), now),
@@ -485,6 +493,7 @@ impl Cluster {
         let is_far_behind = !self.unsettled.common_proofs().covers(Proofs::ALL_CAUGHT_UP)
             || self.is_undersized.load(Ordering::Acquire)
             || self.is_building_indexes.load(Ordering::Acquire)
+            || self.is_displaced()
             || self.has_cut_link.load(Ordering::Acquire)
             || self.has_much_damage.load(Ordering::Acquire);
         let was_far_behind = std::mem::replace(&mut entry.is_far_behind, is_far_behind);

@@ -1,5 +1,6 @@
 //! What a reply says about the replicas is true.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::platform::{Instant, thread};
@@ -401,7 +402,42 @@ fn two_coordinators_keep_each_others_edits() {
     });
 }
 
-/// n3 reaches both n1 and n2. Their clients edit one string all the time.
+/// Has a client of each node edit one string all the time, while `take_step` is called with 0, 1 and 2.
+/// Asserts that all acknowledged edits remain.
+fn check_overlapping_edits(cluster: &Cluster, take_step: impl Fn(usize)) {
+    settle();
+    let is_stopped = AtomicBool::new(false);
+    let edit_through = |node: usize| {
+        let (mut client, mut acknowledged) = (cluster.client(node), Vec::new());
+        for edit in (0..).map(|nth| format!("<{node}-{nth}>")) {
+            match client.call(&["APPEND", "log", &edit]) {
+                _ if is_stopped.load(Relaxed) => break,
+                Ok(reply) => acknowledged.extend(reply.error_code().is_none().then_some(edit)),
+                Err(_) => client = cluster.client(node),
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+        acknowledged
+    };
+    let acknowledged = thread::scope(|scope| {
+        let editors = [1, 2, 3].map(|node| scope.spawn(move || edit_through(node)));
+        for step in 0..3 {
+            take_step(step);
+            settle();
+        }
+        is_stopped.store(true, Relaxed);
+        editors.map(|it| it.join().unwrap())
+    });
+    await_equal(cluster);
+    let log = run(cluster, 3, "GET log").text();
+    for mut edits in acknowledged {
+        assert!(edits.len() > 50, "{}", edits.len());
+        edits.retain(|edit| !log.contains(edit));
+        assert_eq!(edits, [""; 0]);
+    }
+}
+
+/// n3 reaches both n1 and n2.
 #[test]
 fn overlapping_edits_at_both_ends_of_a_cut_link_are_all_kept() {
     simulate(|| {
@@ -409,37 +445,34 @@ fn overlapping_edits_at_both_ends_of_a_cut_link_are_all_kept() {
             [EVENTUAL, QUORUM].into_iter().flat_map(|it| [(it, false), (it, true)])
         {
             let cluster = &start(3, level, "");
-            settle();
-            let (mut clients, mut acknowledged) =
-                ([1, 2, 3].map(|it| cluster.client(it)), Vec::new());
-            for round in 0..400 {
-                match (round, is_silent) {
-                    (20, false) => cluster.partition(&[1], &[2]),
-                    (20, true) => {
-                        [(1, 2), (2, 1)].into_iter().for_each(|(a, b)| cluster.stall(&[a], &[b]))
-                    }
-                    (250, _) => cluster.heal(),
-                    _ => {}
+            slow_down_links();
+            check_overlapping_edits(cluster, |step| match (step, is_silent) {
+                (1, false) => cluster.partition(&[1], &[2]),
+                (1, true) => {
+                    [(1, 2), (2, 1)].into_iter().for_each(|(a, b)| cluster.stall(&[a], &[b]))
                 }
-                let edits = [1, 2, 3].map(|node| format!("<{round}-{node}>"));
-                for (client, edit) in clients.iter_mut().zip(&edits) {
-                    client.send(&["APPEND", "log", edit]).unwrap();
+                _ => cluster.heal(),
+            });
+        }
+    });
+}
+
+/// The backlog of its successor takes seconds to arrive.
+#[test]
+fn coordinator_that_returns_from_isolation_does_not_edit_beside_its_successor() {
+    simulate(|| {
+        for level in [EVENTUAL, QUORUM] {
+            let cluster = &start(3, level, "");
+            slow_down_links();
+            check_overlapping_edits(cluster, |step| {
+                if step == 1 {
+                    cluster.partition(&[1], &[2, 3]);
+                    settle();
+                    run_each(cluster, 2, 0..100, &format!("SET pad:# {}", random_text(50_000)));
+                } else {
+                    cluster.heal();
                 }
-                for (node, edit) in (1..).zip(edits) {
-                    match clients[node - 1].receive() {
-                        Ok(reply) => {
-                            acknowledged.extend(reply.error_code().is_none().then_some(edit))
-                        }
-                        Err(_) => clients[node - 1] = cluster.client(node),
-                    }
-                }
-                thread::sleep(Duration::from_millis(40));
-            }
-            await_equal(cluster);
-            let log = run(cluster, 3, "GET log").text();
-            assert!(acknowledged.len() > 1_150, "{}", acknowledged.len());
-            acknowledged.retain(|edit| !log.contains(edit));
-            assert_eq!(acknowledged, [""; 0], "{level:?}, silent: {is_silent}");
+            });
         }
     });
 }
