@@ -86,7 +86,7 @@ const MUTANTS: [Mutant; 24] = [
 const MUTANT_SEEDS_MAX: u64 = 10_000;
 
 /// Tried first, to save the search: the seeds that catch the rarest mutants.
-const RARE_SEEDS: [u64; 5] = [156, 444, 947, 1_020, 7_665];
+const RARE_SEEDS: [u64; 7] = [156, 444, 561, 947, 1_020, 1_985, 2_227];
 
 /// Only a violation of safety counts: not a panic, a lack of progress or a search that gave up.
 #[test]
