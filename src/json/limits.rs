@@ -7,7 +7,7 @@ use crate::error::JsonError;
 use crate::value::Json;
 
 /// Bytes of a document's text.
-pub(crate) const DOCUMENT_SIZE_MAX: usize = 64 << 20;
+pub const DOCUMENT_SIZE_MAX: usize = 64 << 20;
 
 /// Values in a document. Each takes 32 bytes or more while it is parsed, however short its text.
 pub(crate) const VALUES_MAX: usize = 8_000_000;

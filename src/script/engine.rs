@@ -267,14 +267,12 @@ impl ScriptEngine {
             self.collect_garbage();
             return ScriptOutcome::Stopped;
         }
+        let is_out_of_memory;
         if let Err(error) = result {
-            let thrown = failure.as_ref().and_then(|it| it.text.strip_prefix(b"ERR "));
-            if run.abort_reason() == Some(AbortReason::OutOfMemory)
+            // A coroutine, or a script that throws it again, puts a position before the error.
+            is_out_of_memory = run.abort_reason() == Some(AbortReason::OutOfMemory)
                 || error == NO_MEMORY
-                || thrown == Some(NO_MEMORY.as_bytes())
-            {
-                calls.on_out_of_memory();
-            }
+                || failure.as_ref().is_some_and(|it| it.text.ends_with(NO_MEMORY.as_bytes()));
             reply.bytes.truncate(start);
             reply.error(match run.abort_reason() {
                 Some(AbortReason::OutOfMemory) => error_reply_text(&ready.name, None, NO_MEMORY),
@@ -282,6 +280,12 @@ impl ScriptEngine {
                 Some(_) if failure.is_none() => format!("ERR {KILLED}").into_bytes(),
                 _ => error_reply_text(&ready.name, failure, &error),
             });
+        } else {
+            let error = reply.bytes[start..].strip_prefix(b"-").unwrap_or_default();
+            is_out_of_memory = error.trim_ascii_end().ends_with(NO_MEMORY.as_bytes());
+        }
+        if is_out_of_memory {
+            calls.on_out_of_memory("ERR not enough memory for the script");
         }
         self.collect_garbage();
         ScriptOutcome::Replied

@@ -17,7 +17,8 @@ pub trait LuaHost {
     }
 
     /// A memory limit has ended the script, or has cost it a command or that command's reply.
-    fn on_out_of_memory(&mut self) {}
+    /// `why` is the text of that error.
+    fn on_out_of_memory(&mut self, _why: &str) {}
 
     /// The CPU time of the calling thread, for `os.clock`.
     fn cpu_time(&mut self) -> Duration {

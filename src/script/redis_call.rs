@@ -143,15 +143,17 @@ unsafe fn run_command(state: *mut lua_State, run: &RunContext) -> NativeCallResu
         });
     }
     if args.iter().map(|arg| arg.len()).sum::<usize>() > run.output_max() {
-        with_host(|host| host.on_out_of_memory());
-        return reject(&mut reply, "ERR not enough memory for the arguments of this command");
+        let why = "ERR not enough memory for the arguments of this command";
+        with_host(|host| host.on_out_of_memory(why));
+        return reject(&mut reply, why);
     }
     reply.size_max = u32::try_from(run.output_max()).ok().and_then(std::num::NonZeroU32::new);
     match with_host(|calls| calls.call(&args, run.access.get(), &mut reply)) {
         CallOutcome::Replied if reply.is_too_large() => {
-            with_host(|host| host.on_out_of_memory());
+            let why = "ERR not enough memory for the reply of this command";
+            with_host(|host| host.on_out_of_memory(why));
             reply.bytes = Default::default();
-            reply.error("ERR not enough memory for the reply of this command");
+            reply.error(why);
         }
         CallOutcome::Replied => {}
         CallOutcome::Refused(error) => {

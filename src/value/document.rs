@@ -89,7 +89,14 @@ impl<'a> DocumentText<'a> {
         DocumentText { bytes, open: None }
     }
 
-    /// The same for a search. `elements` are those of `key` in `reader`.
+    /// The length of that text. A long one is not decompressed.
+    pub fn len_of(elements: &CollectionView<'_>) -> usize {
+        elements
+            .only_value()
+            .map_or_else(|| DocumentText::whole(elements).bytes.len(), |it| it.1.len())
+    }
+
+    /// The text for a search. `elements` are those of `key` in `reader`.
     pub fn indexed(reader: &dyn KeyReader, key: &[u8], elements: &CollectionView<'a>) -> Self {
         let is_long = |size| size >= LONG_DOCUMENT_SIZE.get();
         if let Some((dot, stored)) = elements.only_value().filter(|(_, it)| is_long(it.len())) {

@@ -9,6 +9,7 @@
 
 mod error;
 mod format;
+pub mod growth;
 mod read;
 pub(crate) mod specs;
 #[cfg(test)]

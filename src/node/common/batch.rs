@@ -264,6 +264,15 @@ impl CommandRecords {
         (self.frame, self.has_dependent, self.is_txn) = (None, false, false);
     }
 
+    /// Keeps only the first `count` records.
+    pub(crate) fn truncate(&mut self, count: usize) {
+        if count == 0 {
+            return self.clear();
+        }
+        self.ends.truncate(count);
+        self.bytes.truncate(self.size());
+    }
+
     /// Clears the records if their buffer is too large to be reused, and frees it.
     pub(crate) fn free_if_large(&mut self) {
         if self.bytes.capacity() > REUSED_SIZE_MAX || self.frame.is_some() {

@@ -119,6 +119,23 @@ fn client_that_meets_a_damaged_value_gets_it_from_a_replica() {
     });
 }
 
+#[test]
+fn script_that_meets_a_damaged_undeclared_key_is_undone() {
+    const MOVE: &str = "EVAL redis.call('HSET','key:1','job',redis.call('LPOP',KEYS[1])) 1 queue";
+    simulate(|| {
+        for level in LEVELS {
+            let data = Data::new(3, level, COLD);
+            let (cluster, node) = (&data.cluster, data.coordinator());
+            run(cluster, node, "RPUSH queue job");
+            cluster.remove_parity(node);
+            data.damage_value(node, 1, any_damage());
+            let reply = try_run(cluster, node, MOVE).text();
+            assert!(reply.contains("cannot be read") && reply.contains("undone"), "{reply}");
+            assert_eq!(run(cluster, node, "LLEN queue"), Value::Integer(1), "{level:?}");
+        }
+    });
+}
+
 /// The other replicas have moved on, so none may have the state that was lost.
 #[test]
 fn write_that_meets_a_damaged_value_on_a_replica_reaches_it() {

@@ -282,7 +282,10 @@ fn txn_that_changes_too_many_cold_values_is_refused_and_a_script_stops() {
 fn script_that_meets_a_limit_is_undone_whatever_it_declares() {
     const EDITS: &str = "redis.call('INCR', 'count') redis.call('SETRANGE', 'long', 7, 'new') \
         redis.call('APPEND', 'long', 'more') redis.call('LPOP', 'queue')";
-    const ENDINGS: [&str; 2] = [
+    const ENDINGS: [&str; 5] = [
+        "coroutine.wrap(function() string.rep('x', 1e8) end)()",
+        "assert(pcall(string.rep, 'x', 1e8))",
+        "return redis.error_reply(select(2, pcall(string.rep, 'x', 1e8)))",
         "for i = 1, 1e9 do redis.call('SET', 'new:' .. i, ARGV[1]) end",
         "local all = {} for i = 1, 1e9 do all[i] = ARGV[1] .. i end",
     ];
@@ -308,6 +311,52 @@ fn script_that_meets_a_limit_is_undone_whatever_it_declares() {
     });
 }
 
+/// Runs the commands, which are separated by semicolons, in a MULTI.
+fn exec(cluster: &Cluster, node: usize, commands: &str) -> Value {
+    let words = ["MULTI"].into_iter().chain(commands.split(';')).chain(["EXEC"]);
+    let requests = words.map(|it| Vec::from_iter(it.split(' ')));
+    cluster.client(node).pipeline(requests).unwrap().pop().unwrap()
+}
+
+#[test]
+fn txn_whose_paths_multiply_their_values_is_undone() {
+    simulate(|| {
+        let cluster = &start(1, (1, 1, 1), "");
+        run_each(cluster, 1, 0..4, &format!("JSON.SET doc:# $ [0{}]", ",0".repeat(549)));
+        let value = random_text(100_000);
+        let edits = (0..4).map(|nth| format!("JSON.SET doc:{nth} $[*] \"{value}\";"));
+        let reply = exec(cluster, 1, &format!("DECR from;{}INCR to", String::from_iter(edits)));
+        assert_eq!(reply.error_code(), Some("EXECABORT"));
+        assert_eq!(run(cluster, 1, "EXISTS from to"), Value::Integer(0));
+    });
+}
+
+#[test]
+fn txn_across_shards_runs_no_half_of_itself_or_of_a_script() {
+    simulate(|| {
+        let args = "--level linear --vnodes 4 --maxmemory 64mb";
+        let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).args(args));
+        run(cluster, 1, "RPUSH {a}queue job");
+        let script = "redis.call('RPUSH',KEYS[1],'x')redis.call('LPOP',KEYS[1])string.rep('x',3e7)";
+        let commands = format!(
+            "RPUSH {{a}}queue early;EVAL {script} 1 {{a}}queue;RPUSH {{a}}queue late;INCR {{b}}n"
+        );
+        let reply = exec(cluster, 2, &commands).text();
+        assert!(reply.contains("the script was undone"), "{reply}");
+        (1..=3).for_each(|node| cluster.kill(node));
+        (1..=3).for_each(|node| cluster.launch(node));
+        let expected = Value::Array(["job", "early", "late"].map(Value::bulk).into());
+        assert_eq!(run(cluster, 3, "LRANGE {a}queue 0 -1"), expected);
+        assert_eq!(run(cluster, 3, "GET {b}n"), Value::bulk("1"));
+
+        run_each(cluster, 1, 0..40, &format!("RPUSH {{a}}large #-{}", random_text(VALUE_SIZE)));
+        let copies = "COPY {a}large {a}copy REPLACE;".repeat(200);
+        let reply = exec(cluster, 2, &format!("{copies}DECR {{a}}n;INCR {{b}}n"));
+        assert_eq!(reply.error_code(), Some("EXECABORT"), "{reply:?}");
+        assert_eq!(run(cluster, 3, "GET {b}n"), Value::bulk("1"));
+    });
+}
+
 #[test]
 fn txn_across_shards_skips_no_command_that_copies_much() {
     simulate(|| {
@@ -317,11 +366,7 @@ fn txn_across_shards_skips_no_command_that_copies_much() {
         assert_eq!(slots, [15_495, 3_300, 7_365].map(Value::Integer), "they are in three shards");
         run_each(cluster, 1, 0..170, &format!("RPUSH {{a}}new #-{}", random_text(VALUE_SIZE)));
         run(cluster, 1, "SET {b}live old");
-        let exec = |commands: &str| {
-            let words = ["MULTI"].into_iter().chain(commands.split(';')).chain(["EXEC"]);
-            let requests = words.map(|it| Vec::from_iter(it.split(' ')));
-            cluster.client(2).pipeline(requests).unwrap().pop().unwrap()
-        };
+        let exec = |commands: &str| exec(cluster, 2, commands);
         for commands in ["DEL {b}live;RENAME {a}new {b}live", "COPY {a}new {c}copy;DEL {a}new"] {
             assert_eq!(exec(commands).error_code(), Some("EXECABORT"), "{commands}");
             assert_eq!(run(cluster, 1, "EXISTS {a}new {b}live {c}copy"), Value::Integer(2));

@@ -81,10 +81,6 @@ impl Listeners {
     }
 
     /// Drops the changes of a transaction that is undone.
-    pub(super) fn forget_changes(&mut self) {
-        self.0.iter_mut().for_each(|(_, changes)| *changes = ChangedKeys::default());
-    }
-
     pub(super) fn deliver(&mut self, vnode: VnodeId) {
         self.0.retain_mut(|(listener, changes)| {
             if !changes.is_empty() {

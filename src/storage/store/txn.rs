@@ -108,6 +108,18 @@ impl StagedFrames {
         self.is_multi || self.size() > 0
     }
 
+    /// Drops the frames that were appended after they had this [size](Self::size).
+    fn truncate(&mut self, size: usize) {
+        match size {
+            0 => *self = StagedFrames { is_multi: true, ..StagedFrames::default() },
+            _ => {
+                let added = self.size() - size;
+                let frames = self.frames.get_mut();
+                frames.truncate(frames.len() - added);
+            }
+        }
+    }
+
     /// Their bytes.
     pub fn size(&self) -> usize {
         self.frames.borrow().len() + self.prewritten.get().map_or(0, |frame| frame.len() as usize)
@@ -213,8 +225,8 @@ pub struct TxnGuard<'a> {
     locked: Vec<LockedVnode<'a>>,
     /// Whether keys of unlocked vnodes may be requested, and are then locked on demand.
     sees_all: bool,
-    /// Whether its vnodes have undo logs.
-    can_undo: bool,
+    /// While its vnodes have undo logs: the [size](Self::size) to which an undo returns.
+    savepoint: Option<usize>,
     /// The bytes of the disk that are set aside for its frames.
     claimed_space: u64,
     /// The vnodes that were requested but are not locked.
@@ -296,7 +308,7 @@ impl<'a> TxnGuard<'a> {
             }),
             locked,
             sees_all: false,
-            can_undo: false,
+            savepoint: None,
             claimed_space: 0,
             unlocked_reads: RefCell::default(),
         }
@@ -384,32 +396,34 @@ impl<'a> TxnGuard<'a> {
         self.staged.iter_mut().for_each(|staged| staged.is_multi = true);
     }
 
-    /// Makes it possible to [undo](Self::undo) it. Nothing may have been changed yet. No command is
-    /// then refused for lack of disk space.
+    /// Makes it possible to [undo](Self::undo) the changes from now on. No command is then
+    /// refused for lack of disk space.
     pub fn enable_undo(&mut self) {
         self.begin_multi();
-        self.can_undo = true;
+        self.savepoint = Some(self.size());
         for locked in &mut self.locked {
             locked.replace_undo_log(self.store, Some(UndoLog::default()));
         }
     }
 
-    /// Restores all keys, and drops the staged frames.
+    /// Restores the keys that were changed since that, and drops their staged frames.
     ///
     /// # Panics
     /// If that was not [enabled](Self::enable_undo).
     #[cold]
     pub fn undo(&mut self) {
-        assert!(std::mem::take(&mut self.can_undo), "the old blocks were not kept");
+        let size = self.savepoint.take().expect("the old blocks were kept");
         self.release_space();
         for nth in 0..self.locked.len() {
             let log = self.locked[nth].replace_undo_log(self.store, None).expect("each has one");
             log.undo(&mut self.write_vnode(self.locked[nth].vnode).expect("it is locked"));
         }
-        self.staged.iter_mut().for_each(|staged| *staged = StagedFrames::default());
+        self.staged.iter_mut().for_each(|staged| staged.truncate(size));
     }
 
-    fn discard_undo_logs(&mut self) {
+    /// Makes those changes final.
+    pub fn discard_undo_logs(&mut self) {
+        self.savepoint = None;
         self.release_space();
         for locked in &mut self.locked {
             locked
@@ -469,7 +483,7 @@ impl<'a> TxnGuard<'a> {
     /// two could deadlock.
     pub fn lock_additional(&mut self, vnode: VnodeId) {
         let mut locked = LockedVnode::lock(self.store, vnode, self.now);
-        if self.can_undo {
+        if self.savepoint.is_some() {
             locked.replace_undo_log(self.store, Some(UndoLog::default()));
         }
         self.locked.push(locked);
@@ -769,7 +783,7 @@ impl Drop for TxnGuard<'_> {
     /// Commits on every exit path, so that the log always has what memory holds.
     fn drop(&mut self) {
         self.commit(&[]);
-        if self.can_undo {
+        if self.savepoint.is_some() {
             self.discard_undo_logs();
         }
         #[cfg(any(test, feature = "simulation"))]

@@ -118,7 +118,6 @@ impl UndoLog {
         }
         keys.vnode.observer.update(|all| {
             self.tickets.into_iter().for_each(|(hash, ticket)| all.absences.restore(hash, ticket));
-            all.listeners.forget_changes();
         });
     }
 }

@@ -395,13 +395,12 @@ fn script_memory_is_limited_to_a_quarter_of_maxmemory() {
             let error = client.call(&["EVAL", text, "1", "kept"]).expect("an answer").text();
             assert!(error.contains("not enough memory"), "{error}");
         }
-        // The script's writes are buffered until it ends, and are applied even if it ends with an
-        // error.
+        // The script's writes are buffered until it ends.
         let text = "for i = 1, 1e9 do redis.call('set', '{kept}' .. i, ARGV[1]) end";
         let args: [&[u8]; 5] = [b"EVAL", text.as_bytes(), b"1", b"{kept}", &noise];
         let error = client.call(&args).expect("an answer").text();
         assert!(error.contains("has changed too much"), "{error}");
-        assert_ne!(client.run("EXISTS {kept}1 {kept}100").unwrap(), Value::Integer(0));
+        assert_eq!(client.run("EXISTS {kept}1 {kept}100").unwrap(), Value::Integer(0));
         assert_eq!(client.run("GET kept").expect("an answer"), Value::bulk("1"));
         for node in 1..=nodes {
             let grown = cluster.rss_bytes(node).saturating_sub(before[node - 1]);

@@ -146,14 +146,14 @@ impl TxnExecutor<'_, '_> {
             }
         }
         if are_too_many_deletes(&self.executor.engine, || count) {
-            return out.error(TOO_MUCH);
+            return self.fail_and_undo(TOO_MUCH, out);
         }
         let wanted = |key: &[u8]| is_flushed(only, Database::of(key));
         let locked = listed.into_iter().filter_map(|vnode| self.txn.read_vnode(vnode));
         let keys: Vec<_> = locked.flat_map(|keys| keys.live_keys(&wanted)).collect();
         let size: usize = keys.iter().map(|key| key.len() + DELETE_SIZE).sum();
         if self.txn.size() + size > SIZE_MAX {
-            return out.error(TOO_MUCH);
+            return self.fail_and_undo(TOO_MUCH, out);
         }
         for vnode in cleared {
             self.txn
@@ -170,7 +170,7 @@ impl TxnExecutor<'_, '_> {
             if locked.is_some_and(|locked| locked.needs_load(key, &Mutation::Delete))
                 && let Err(why) = self.txn.load(key)
             {
-                return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
+                return self.fail_to_read(&why, out);
             }
             self.apply(&[(key, Mutation::Delete, NO_EVENTS)], mark, out);
             if out.bytes.len() > mark {

@@ -141,6 +141,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     relief: Option<Box<RuntimeRelief>>,
     /// Whether a script has called the running command.
     is_in_script: bool,
+    /// It makes no more changes beyond this size.
+    size_max: usize,
     /// Set if it may not fit.
     undo_point: Option<UndoPoint>,
     /// While the WAL has a fault, what its reads depend on, unless they may concern any key.
@@ -465,6 +467,7 @@ impl LocalTxn<'_> {
                 may_be_long: false,
                 relief: None,
                 is_in_script: false,
+                size_max: SIZE_MAX,
                 undo_point: None,
                 read_commit: has_fault.then(|| batch.commit.clone().into()),
             };
@@ -477,9 +480,7 @@ impl LocalTxn<'_> {
                 TxnBody::Script { source, parts } => running.eval_source(what, source, parts, out),
                 TxnBody::Request => running.run_request(request, out),
             }
-            if let Some(point) = running.undo_point.take() {
-                running.undo_unless_it_fits(point, mark, out);
-            }
+            running.undo_unless_it_fits(mark, out);
             if unlikely!(running.txn.vnodes().count() > vnodes.len()) {
                 undeclared.extend(running.txn.vnodes().skip(vnodes.len()));
             }
@@ -775,7 +776,7 @@ impl TxnExecutor<'_, '_> {
         let logs_values = spec.flags.has(Flag::Denyoom) || spec.rewrites_values();
         let size_max = match self.is_in_script && logs_values {
             true => self.executor.engine.script_memory_limit(SIZE_MAX),
-            false => SIZE_MAX,
+            false => self.size_max,
         };
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return self.refuse_for_size(out);
@@ -855,9 +856,7 @@ impl TxnExecutor<'_, '_> {
     fn fetch_keys(&mut self, spec: &Spec, args: &[&[u8]], out: &mut Reply) -> bool {
         let keys = &mut spec.key_positions(args).into_iter().flatten().map(|at| args[at]);
         let fetched = self.loaded.fetch(self.txn, keys);
-        fetched
-            .map_err(|why| out.error(format!("ERR the value is on disk and cannot be read: {why}")))
-            .is_ok()
+        fetched.map_err(|why| self.fail_to_read(&why, out)).is_ok()
     }
 
     /// Runs a command's handler. Unlike outside a transaction, what it lacks is locked or loaded
@@ -922,7 +921,7 @@ impl TxnExecutor<'_, '_> {
                 self.loaded.load(self.txn, key)
             };
             if let Err(why) = cold.iter().try_for_each(load) {
-                return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
+                return self.fail_to_read(&why, out);
             }
         }
     }

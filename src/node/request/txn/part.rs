@@ -8,6 +8,7 @@ use crate::request::write::replace_reply;
 use kvorum_base::events::EventClass;
 use kvorum_base::hash::Digest;
 use kvorum_base::time::UnixMs;
+use kvorum_command::spec::ExecKind;
 use kvorum_command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
 use kvorum_command::table::lookup_internal;
 use kvorum_command::txn::copy::{KeyCopies, decode_copies};
@@ -18,7 +19,7 @@ use kvorum_resp::reply::Reply;
 use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::view::{KeyReader, ValueKind};
 
-use super::space_check::{SpaceCheck, has_space_to_run};
+use super::space_check::{PART_SIZE_MAX, SpaceCheck, has_space_to_run};
 use super::{CROSSSLOT, TxnExecutor, watch_digest};
 
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
@@ -91,6 +92,7 @@ impl TxnExecutor<'_, '_> {
             return Err(AWAITS_SPACE.into());
         }
         self.txn.begin_multi();
+        self.size_max = PART_SIZE_MAX;
         let txns = self.executor.txns().filter(|txns| self.txn.read(&txns.key).is_some());
         let mut changes = Vec::new();
         let time = match txns {
@@ -151,6 +153,12 @@ impl TxnExecutor<'_, '_> {
                 match spec.map(|spec| ResolvedCommand { spec, args, slot: None }) {
                     Ok(command) if nth == 0 && !copies.is_empty() => {
                         self.run_beside(&command, copies, &mut out)
+                    }
+                    // The other commands are decided, but a script can still fail as a whole.
+                    Ok(command) if matches!(command.spec.run, ExecKind::Atomic(_)) => {
+                        self.enable_undo(false);
+                        self.run_step(&command, false, &mut out);
+                        self.undo_unless_it_fits(0, &mut out);
                     }
                     Ok(command) => self.run_step(&command, false, &mut out),
                     Err(error) => error.write(args, &mut out),

@@ -450,8 +450,8 @@ impl ScriptHost<'_, '_, '_> {
                     if self.published_size
                         > 2 * self.txn.executor.engine.script_memory_limit(MEMORY_MAX)
                     {
-                        self.on_out_of_memory();
                         let why = "ERR not enough memory for the messages of this script";
+                        self.on_out_of_memory(why);
                         return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                     }
                 }
@@ -569,9 +569,9 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         }
     }
 
-    fn on_out_of_memory(&mut self) {
+    fn on_out_of_memory(&mut self, why: &str) {
         if self.txn.has_written() {
-            self.txn.cut_short("ERR not enough memory for the script");
+            self.txn.cut_short(why);
         }
     }
 

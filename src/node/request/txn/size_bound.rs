@@ -5,16 +5,23 @@
 use std::collections::BTreeMap;
 
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
+use kvorum_command::json::growth::{growth_bound, may_match_many};
+use kvorum_command::key::sort::has_key_patterns;
 use kvorum_command::spec::flags::{Access, AclCategory, Flag};
 use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_command::string::bloom_options::reserved_size;
 use kvorum_storage::store::disk_space::LoggedSize;
 use kvorum_storage::store::txn::TxnGuard;
+use kvorum_value::document::DocumentText;
+use kvorum_value::view::{KeyReader, ValueKind};
 
-use super::SpecAndArgs;
+use super::{SIZE_MAX, SpecAndArgs};
 
 /// A command that logs fewer bytes is not worth tracking by key.
 const TRACKED_SIZE_MIN: usize = 1 << 10;
+
+/// An element's record has about so many bytes besides its name and value.
+const ELEMENT_OVERHEAD: usize = 16;
 
 /// The most that these commands log. A script may write up to `script_size_max` bytes.
 pub(super) fn size_bound<'a>(
@@ -70,13 +77,28 @@ impl<'a> ValueSizes<'_, '_, 'a> {
         if is_ttl_change { size.with_ttl } else { size.whole + self.untracked }
     }
 
+    /// At least the length of the text of the document `key`.
+    fn document_len(&self, key: &[u8]) -> usize {
+        let stored = self
+            .txn
+            .peek(key)
+            .and_then(|view| Some(DocumentText::len_of(&*view.collection(ValueKind::Json).ok()?)));
+        stored.unwrap_or(0) + self.size_of(key).whole + self.untracked
+    }
+
     fn bound_of(&mut self, command @ (spec, args): SpecAndArgs<'a>) -> usize {
-        let given =
-            args.iter().map(|arg| arg.len()).sum::<usize>() + reserved_size(spec.name, args);
+        let given = args.iter().map(|arg| arg.len() + ELEMENT_OVERHEAD).sum::<usize>()
+            + reserved_size(spec.name, args);
         let mut size = given;
         if spec.rewrites_values() && !expires_at_once(command) {
             let sources = keys_of(command).filter(|(_, is_target)| !is_target);
             size += sources.map(|(key, _)| self.rewritten_size(spec, key)).sum::<usize>();
+        }
+        if spec.categories.has(AclCategory::Json) && may_match_many(args) {
+            let len = keys_of(command).map(|(key, _)| self.document_len(key)).sum::<usize>();
+            size += growth_bound(given, len);
+        } else if spec.flags.has(Flag::Movablekeys) && has_key_patterns(spec, args) {
+            size += SIZE_MAX;
         }
         if size < TRACKED_SIZE_MIN {
             self.untracked += given;

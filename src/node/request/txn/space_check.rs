@@ -23,6 +23,10 @@ use super::undo::exceeds_maxdisk;
 use super::{SIZE_MAX, no_space_error};
 use crate::engine::{Engine, WriteError};
 
+/// A part is refused if it might log more. That exceeds the limit of other transactions, because a
+/// bound counts a whole list for each LMOVE.
+pub(super) const PART_SIZE_MAX: usize = 3 * SIZE_MAX;
+
 /// What a shard will be asked to log.
 #[derive(PartialEq, Eq, Debug)]
 pub(in crate::request) struct SpaceCheck<'a> {
@@ -67,6 +71,11 @@ impl<'a> SpaceCheck<'a> {
             return Err(no_space_error());
         }
         let own = bound_of(txn, &mut commands(), engine.script_memory_limit(SIZE_MAX));
+        if own > PART_SIZE_MAX {
+            return Err(format!(
+                "{EXEC_ABORT_PREFIX}ERR the transaction may change too much in one shard"
+            ));
+        }
         let claimed =
             self.claimed.saturating_add((own * (1 + usize::from(self.has_copies))) as u32);
         txn.has_space_for(claimed as usize).then_some(claimed).ok_or_else(no_space_error)

@@ -4,6 +4,8 @@
 //! The size of a script is not known beforehand, so the store keeps the old blocks for each one.
 //! For other transactions it does if their commands might not fit.
 
+use std::io;
+
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::unlikely;
 use kvorum_command::spec::Spec;
@@ -18,16 +20,17 @@ use super::{SIZE_MAX, SpecAndArgs, TxnExecutor};
 use crate::common::keyspace_events::EventMark;
 use crate::engine::WriteError;
 
-/// The record of a short element has up to so many times its size.
-const LOGGED_PER_ELEMENT: usize = 8;
-
-/// The start of a transaction that can be undone.
+/// The start of a transaction or script that can be undone.
 pub(super) struct UndoPoint {
     is_multi: bool,
     /// 0 if there is none.
     maxdisk: u64,
     events: EventMark,
-    /// The error with which a write was refused, because of the transaction's size or a full disk.
+    /// How many records and messages the earlier commands have, and whether they have cleared a vnode.
+    records: usize,
+    messages: usize,
+    is_cleared: bool,
+    /// The first error with which a command was refused, at a limit or for a fault of the disk.
     cut_short_by: Option<String>,
 }
 
@@ -41,7 +44,15 @@ impl TxnExecutor<'_, '_> {
     pub(super) fn enable_undo(&mut self, is_multi: bool) {
         self.txn.enable_undo();
         let (maxdisk, events) = (self.executor.engine.data_limits().disk, self.write.events.mark());
-        self.undo_point = Some(UndoPoint { is_multi, maxdisk, events, cut_short_by: None });
+        self.undo_point = Some(UndoPoint {
+            is_multi,
+            maxdisk,
+            events,
+            records: self.write.records.ends.len(),
+            messages: self.publishes.len(),
+            is_cleared: self.is_cleared,
+            cut_short_by: None,
+        });
     }
 
     /// Does so if these commands of a MULTI may not fit.
@@ -52,7 +63,7 @@ impl TxnExecutor<'_, '_> {
         if unlikely!(
             is_tight
                 || exceeds_maxdisk(PEER_FRAME_SIZE_MAX, engine.data_limits().disk)
-                || size_bound(self.txn, commands, SIZE_MAX) >= SIZE_MAX / LOGGED_PER_ELEMENT
+                || size_bound(self.txn, commands, SIZE_MAX) >= SIZE_MAX / 2
         ) {
             self.enable_undo(true);
         }
@@ -68,7 +79,24 @@ impl TxnExecutor<'_, '_> {
     /// Has the transaction undone at its end with the error `why`, if it can be.
     #[cold]
     pub(super) fn cut_short(&mut self, why: &str) {
-        self.undo_point.iter_mut().for_each(|point| point.cut_short_by = Some(why.to_owned()));
+        if let Some(point) = &mut self.undo_point {
+            point.cut_short_by.get_or_insert_with(|| why.to_owned());
+        }
+    }
+
+    /// Fails a command with an error that Redis does not have, so that no script expects it.
+    #[cold]
+    pub(super) fn fail_and_undo(&mut self, why: &str, out: &mut Reply) {
+        if self.has_written() {
+            self.cut_short(why);
+        }
+        out.error(why);
+    }
+
+    /// The same for a value that the disk does not return.
+    #[cold]
+    pub(super) fn fail_to_read(&mut self, why: &io::Error, out: &mut Reply) {
+        self.fail_and_undo(&format!("ERR the value is on disk and cannot be read: {why}"), out);
     }
 
     /// The error for a script's call of `spec` on a node that is full. One that has written must not
@@ -91,7 +119,8 @@ impl TxnExecutor<'_, '_> {
     }
 
     /// If it is undone, an error replaces its reply, which begins at `mark`.
-    pub(super) fn undo_unless_it_fits(&mut self, point: UndoPoint, mark: usize, out: &mut Reply) {
+    pub(super) fn undo_unless_it_fits(&mut self, mark: usize, out: &mut Reply) {
+        let Some(point) = self.undo_point.take() else { return };
         let why = if exceeds_maxdisk(self.txn.size(), point.maxdisk) {
             WriteError::DiskLimit.to_string()
         } else if !self.txn.claim_space_for_frames() {
@@ -99,13 +128,14 @@ impl TxnExecutor<'_, '_> {
         } else if let Some(why) = point.cut_short_by {
             why
         } else {
+            self.txn.discard_undo_logs();
             return self.write.events.keep(point.events);
         };
         self.txn.undo();
-        self.write.records.clear();
+        self.write.records.truncate(point.records);
         self.write.events.undo(point.events);
-        self.publishes.clear();
-        self.is_cleared = false;
+        self.publishes.truncate(point.messages);
+        self.is_cleared = point.is_cleared;
         out.bytes.truncate(mark);
         out.error(match point.is_multi {
             true => format!("{EXEC_ABORT_PREFIX}{why}"),
