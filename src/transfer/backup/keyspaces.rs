@@ -137,7 +137,8 @@ impl<'a> KeyspaceRestore<'a> {
         self.target.call_until_answered(&args).map(drop)
     }
 
-    /// Warns if the keys of `saved` that start with `prefix` get a weaker level.
+    /// Warns if the keys of `saved` that start with `prefix` get a weaker level, or other settings
+    /// that protect them.
     fn warn_if_weaker(&self, saved: SavedKeyspace<'_>, prefix: &[u8], report: &mut TransferReport) {
         let own = self.own_of(prefix);
         if rank(own.text("level")) < rank(saved.level(own)) {
@@ -147,6 +148,17 @@ impl<'a> KeyspaceRestore<'a> {
                 printable(saved.level(own)),
                 printable(own.text("level")),
             ));
+        }
+        for name in ["POLICY", "REGIONS", "HOME"] {
+            if let Some(value) =
+                saved.option(name).filter(|it| *it != own.text(&name.to_lowercase()))
+            {
+                report.remark(format!(
+                    "warning: {} has {name} {} in the backup, but its keys do not get that here",
+                    saved.name(),
+                    printable(value),
+                ));
+            }
         }
     }
 
@@ -197,8 +209,7 @@ impl<'a> KeyspaceRestore<'a> {
         }
         for saved in all().filter(|saved| prefixes.iter().any(|it| saved.prefix.starts_with(it))) {
             let (own, name) = (self.own_of(saved.prefix), saved.name());
-            let is_linear = own.text("level") == b"linear";
-            let would_lower = is_linear || rank(own.text("level")) > rank(saved.level(own));
+            let would_lower = rank(own.text("level")) > rank(saved.level(own));
             if self.exists(saved) || would_lower {
                 self.warn_if_weaker(saved, saved.prefix, report);
                 continue;

@@ -216,6 +216,23 @@ fn cache_never_evicts_the_marker() {
 }
 
 #[test]
+fn prefix_brings_back_the_policy_of_its_keyspace_or_warns() {
+    let start = || Cluster::with(Options::new(1, 1, 1, 1).args("--level linear"));
+    let (cluster, (_dir, file)) = (start(), place());
+    create_keyspace(&cluster, 1, "queue: POLICY noeviction");
+    until("the keyspace serves", WITHIN, || match run(&mut cluster.client(1), "SET queue:a 1") {
+        reply if reply == Value::ok() => Ok(()),
+        reply => Err(reply.text()),
+    });
+    succeed(&cluster, &["backup", &file]);
+    let output = succeed(&start(), &["restore", &file, "--prefix", "queue:a"]);
+    assert!(output.contains("has POLICY noeviction in the backup"), "{output}");
+    let copy = start();
+    succeed(&copy, &["restore", &file, "--prefix", "queue:"]);
+    assert!(succeed(&copy, &["keyspace", "list"]).contains("noeviction"));
+}
+
+#[test]
 fn prefix_must_match_a_key_and_brings_back_its_keyspace() {
     let (cluster, (_dir, file)) = (single(), place());
     let mut client = cluster.client(1);
