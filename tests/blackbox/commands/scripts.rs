@@ -519,6 +519,30 @@ fn scripts_sent_by_eval_are_evicted_on_every_node_and_loaded_ones_stay() {
 }
 
 #[test]
+fn endless_script_in_a_transaction_across_shards_is_killed_and_undone() {
+    let cluster = Cluster::with(Options::new(3, 3, 2, 2).args("--level linear --vnodes 4"));
+    let mut client = cluster.client(1);
+    until("the shards serve", WITHIN, || match client.run("MSET {a}n 0 {b}n 0").unwrap() {
+        reply if reply == Value::ok() => Ok(()),
+        reply => Err(reply.text()),
+    });
+    let script = "redis.call('INCR', KEYS[1]) while true do end";
+    for request in [&["MULTI"][..], &["EVAL", script, "1", "{b}n"], &["INCR", "{a}n"], &["EXEC"]] {
+        client.send(request).unwrap();
+    }
+    until("it is killed", WITHIN, || match cluster.client(2).run("SCRIPT KILL").unwrap() {
+        reply if reply == Value::ok() => Ok(()),
+        reply => Err(reply.text()),
+    });
+    until("the transaction ends", WITHIN, || {
+        match cluster.client(3).run("MGET {a}n {b}n").unwrap() {
+            reply if reply == Value::Array(["1", "0"].map(Value::bulk).into()) => Ok(()),
+            reply => Err(reply.text()),
+        }
+    });
+}
+
+#[test]
 fn replies_and_messages_within_a_script_are_limited() {
     let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 64mb"));
     let setup = "local s, t = ('x'):rep(1e6), {} for i = 1, 300 do t[i] = 'k' end

@@ -33,6 +33,7 @@ use declared_keys::declares_all_keys;
 use request_kind::loads_on_demand;
 use script::ScriptArgs;
 use smallvec::SmallVec;
+use space_check::PART_SIZE_MAX;
 use undo::UndoPoint;
 use watch::{watch_digest, write_watch_digests};
 
@@ -141,8 +142,8 @@ pub(super) struct TxnExecutor<'r, 'u> {
     relief: Option<Box<RuntimeRelief>>,
     /// Whether a script has called the running command.
     is_in_script: bool,
-    /// It makes no more changes beyond this size.
-    size_max: usize,
+    /// Whether it is a shard's [part] of a request.
+    is_part: bool,
     /// Set if it may not fit.
     undo_point: Option<UndoPoint>,
     /// While the WAL has a fault, what its reads depend on, unless they may concern any key.
@@ -467,7 +468,7 @@ impl LocalTxn<'_> {
                 may_be_long: false,
                 relief: None,
                 is_in_script: false,
-                size_max: SIZE_MAX,
+                is_part: false,
                 undo_point: None,
                 read_commit: has_fault.then(|| batch.commit.clone().into()),
             };
@@ -776,7 +777,8 @@ impl TxnExecutor<'_, '_> {
         let logs_values = spec.flags.has(Flag::Denyoom) || spec.rewrites_values();
         let size_max = match self.is_in_script && logs_values {
             true => self.executor.engine.script_memory_limit(SIZE_MAX),
-            false => self.size_max,
+            false if self.is_part => PART_SIZE_MAX,
+            false => SIZE_MAX,
         };
         if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return self.refuse_for_size(out);

@@ -19,7 +19,7 @@ use kvorum_resp::reply::Reply;
 use kvorum_value::mutation::{Edit, Mutation};
 use kvorum_value::view::{KeyReader, ValueKind};
 
-use super::space_check::{PART_SIZE_MAX, SpaceCheck, has_space_to_run};
+use super::space_check::{SpaceCheck, has_space_to_run};
 use super::{CROSSSLOT, TxnExecutor, watch_digest};
 
 const MALFORMED: &str = "ERR malformed internal request for a shard, nothing was done";
@@ -92,7 +92,7 @@ impl TxnExecutor<'_, '_> {
             return Err(AWAITS_SPACE.into());
         }
         self.txn.begin_multi();
-        self.size_max = PART_SIZE_MAX;
+        self.is_part = true;
         let txns = self.executor.txns().filter(|txns| self.txn.read(&txns.key).is_some());
         let mut changes = Vec::new();
         let time = match txns {

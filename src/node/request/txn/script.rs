@@ -353,6 +353,17 @@ impl TxnExecutor<'_, '_> {
 }
 
 impl ScriptHost<'_, '_, '_> {
+    /// Returns `false` if the script was killed. One in a shard's part can be although it `writes`,
+    /// since the next leader would run it again.
+    fn may_go_on(&mut self, writes: bool) -> bool {
+        let may_go_on =
+            self.busy.as_ref().is_none_or(|it| it.may_go_on(writes && !self.txn.is_part));
+        if !may_go_on && self.txn.is_part {
+            self.txn.cut_short("ERR Script killed by user with SCRIPT KILL");
+        }
+        may_go_on
+    }
+
     /// Registers the script as long-running.
     fn mark_busy(&mut self) {
         let requests = self.txn.executor;
@@ -360,7 +371,7 @@ impl ScriptHost<'_, '_, '_> {
             since: self.begun,
             vnodes: Arc::new(Mutex::new(self.txn.txn.vnodes().collect())),
             function: self.parts.request(),
-            state: Mutex::new(match self.txn.has_written() {
+            state: Mutex::new(match self.txn.has_written() && !self.txn.is_part {
                 true => KillState::Written,
                 false => KillState::Killable,
             }),
@@ -539,10 +550,7 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
         if let Some(why) = self.txn.refuse_for_capacity(spec, access) {
             return CallOutcome::Refused(ScriptCallError::Other(why.into()));
         }
-        if let Some(busy) = &self.busy
-            && spec.flags.has(Flag::Write)
-            && !busy.may_go_on(true)
-        {
+        if spec.flags.has(Flag::Write) && !self.may_go_on(true) {
             return CallOutcome::Killed;
         }
         let called = self.run(spec, args, reply);
@@ -563,7 +571,7 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
             self.txn.relieve_runtime(Duration::ZERO);
             self.yield_at = Some(now + YIELD_INTERVAL);
         }
-        match self.busy.as_ref().is_none_or(|busy| busy.may_go_on(self.txn.has_written())) {
+        match self.may_go_on(self.txn.has_written()) {
             true => Interrupt::Continue,
             false => Interrupt::Kill,
         }
