@@ -48,6 +48,8 @@ pub struct IndexDefinition {
     /// `None` stands for the default list.
     pub(crate) stop_words: Option<BTreeSet<Vec<u8>>>,
     pub(crate) fields: Vec<Field>,
+    /// Whether it asks for SKIPINITIALSCAN. The earlier keys are indexed all the same.
+    pub excludes_earlier_keys: bool,
     /// The position of each field, by its name.
     positions: BTreeMap<Vec<u8>, usize>,
 }
@@ -102,6 +104,7 @@ impl IndexDefinition {
             prefixes: Vec::new(),
             score: 1.0,
             stop_words: None,
+            excludes_earlier_keys: false,
             fields: Vec::new(),
             positions: BTreeMap::new(),
         };
@@ -180,8 +183,10 @@ impl IndexDefinition {
                 self.stop_words = Some(words.into_iter().collect());
             }
             b"LANGUAGE" => require_english(args)?,
-            // All replicas must hold the same documents. TEXT fields have no limit of their own.
-            b"SKIPINITIALSCAN" | b"MAXTEXTFIELDS" => {}
+            // All replicas must hold the same documents.
+            b"SKIPINITIALSCAN" => self.excludes_earlier_keys = true,
+            // TEXT fields have no limit of their own.
+            b"MAXTEXTFIELDS" => {}
             _ => return Err(SearchError(format!("Unknown argument `{}`", quoted(option)))),
         }
         Ok(())

@@ -496,3 +496,17 @@ fn index_needs_this_release_on_every_linked_member() {
         assert_index_equals_keys(cluster, 3);
     });
 }
+
+#[test]
+fn index_that_excludes_earlier_keys_does_not_delete_them() {
+    simulate(|| {
+        let cluster = Cluster::with(Options::new(1, 1, 1, 1));
+        let mut client = cluster.client(1);
+        for words in ["HSET user:1 name ann", "FT.CREATE new SKIPINITIALSCAN SCHEMA name TAG"] {
+            assert_eq!(client.run(words).unwrap().error_code(), None);
+        }
+        assert!(client.run("FT.DROPINDEX new DD").unwrap().text().contains("SKIPINITIALSCAN"));
+        assert_eq!(client.run("FT.DROPINDEX new").unwrap(), Value::ok());
+        assert_eq!(client.run("EXISTS user:1").unwrap(), Value::Integer(1));
+    });
+}

@@ -113,6 +113,10 @@ impl SearchCall {
             search.list().await?;
         }
         let entry = self.find(name, true).await?;
+        if deletes && entry.definition.as_ref().is_ok_and(|it| it.excludes_earlier_keys) {
+            let why = b"ERR DD would also delete what SKIPINITIALSCAN excludes, nothing was done";
+            return Err(why.into());
+        }
         let is_removed = match deletes {
             true => search.remove_with_documents(name, &entry).await?,
             false => search.remove(name).await?,
