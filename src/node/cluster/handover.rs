@@ -49,6 +49,9 @@ const PAUSE_DETECTION_WAIT_MS: u64 = 100;
 /// [cut](kvorum_membership::cut_link).
 const RELINK_WAIT_MS: u64 = 2_000;
 
+/// For this long after a node has given its role up, requests may still be on their way to it.
+const GIVING_WAY_MS: u64 = 1_000;
+
 /// Shutdown phases: running, starting no new requests, announcing the shutdown to peers, and
 /// holding no requests any more.
 const RUNNING: u8 = 0;
@@ -166,6 +169,8 @@ pub(crate) struct HandoverState {
     may_be_replaced: AtomicBool,
     /// When this node returned from isolation, while it leaves coordination to its successor.
     displaced_at: Mutex<Option<MonotonicMs>>,
+    /// Until this monotonic time, peers may not know that this node has stepped back or yielded.
+    giving_way_until: AtomicU64,
     /// Monotonic time of the last gossip tick.
     last_gossip_tick: AtomicU64,
     /// The current shutdown phase.
@@ -186,6 +191,7 @@ impl HandoverState {
             is_on_standby: AtomicBool::new(false),
             may_be_replaced: AtomicBool::new(false),
             displaced_at: Mutex::default(),
+            giving_way_until: AtomicU64::new(0),
             last_gossip_tick: AtomicU64::new(u64::MAX),
             shutdown_phase: AtomicU8::new(RUNNING),
             awaits_step_back: none(),
@@ -407,11 +413,26 @@ impl Cluster {
         self.handover.awaits_step_back[usize::from(peer)].store(true, Ordering::Release);
     }
 
+    /// Records that this node may leave its vnodes to another coordinator now.
+    pub(super) fn record_giving_way(&self) {
+        let until = self.monotonic_now().0 + GIVING_WAY_MS;
+        self.handover.giving_way_until.store(until, Ordering::Release);
+    }
+
+    /// Whether it has done so a moment ago.
+    pub(crate) fn has_just_given_way(&self) -> bool {
+        self.monotonic_now().0 < self.handover.giving_way_until.load(Ordering::Acquire)
+    }
+
     /// Whether to step back for `peer` now, which is once it is quorum-eligible here. Clears the
     /// request.
     pub(crate) fn take_step_back_request(&self, peer: MemberIndex) -> bool {
-        self.routes.reachability(peer).is_quorum_eligible()
-            && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel)
+        let is_due = self.routes.reachability(peer).is_quorum_eligible()
+            && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel);
+        if is_due {
+            self.record_giving_way();
+        }
+        is_due
     }
 
     /// This node's repair status. It counts as far behind until its handover has begun.

@@ -509,6 +509,9 @@ impl Cluster {
         {
             self.begin_handover(is_current);
         }
+        if is_far_behind && !was_far_behind {
+            self.record_giving_way();
+        }
         let must_yield =
             entry.is_far_behind || engine.is_ignoring_changes() || self.is_awaiting_step_backs();
         let reachability = Reachability::of_self(is_current, must_yield);

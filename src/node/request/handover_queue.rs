@@ -68,11 +68,14 @@ pub(crate) struct HandoverQueue {
     is_paused: AtomicBool,
 }
 
-/// Why a peer forwarded a request in this mode.
-const fn forward_reason(mode: ForwardMode) -> ForwardReason {
+/// Why a peer forwarded a request in this mode. A node that has just given its role up passes on even
+/// a request that was forwarded twice, which would otherwise run beside the successor's.
+fn forward_reason(cluster: &Cluster, mode: ForwardMode) -> ForwardReason {
     match mode {
         ForwardMode { is_fallback: true, .. } => ForwardReason::AsFallback,
-        ForwardMode { is_reforwarded: true, .. } => ForwardReason::Reforwarded,
+        ForwardMode { is_reforwarded: true, .. } if !cluster.has_just_given_way() => {
+            ForwardReason::Reforwarded
+        }
         _ => ForwardReason::AsCoordinator,
     }
 }
@@ -228,9 +231,11 @@ impl Router {
             let (admission, traits) =
                 (self.cluster.admission_for(request), self.cluster.routing_traits(request));
             match queued.deferred.reply_to.peer() {
-                Some(_) => {
-                    admission.route_peer_request(queued.vnode, &traits, forward_reason(queued.mode))
-                }
+                Some(_) => admission.route_peer_request(
+                    queued.vnode,
+                    &traits,
+                    forward_reason(&self.cluster, queued.mode),
+                ),
                 None => admission.route_client_request(queued.vnode, &traits),
             }
         })
@@ -338,7 +343,7 @@ impl Router {
         match self.cluster.admission_for(request).route_peer_request(
             vnode,
             &request.traits(),
-            forward_reason(mode),
+            forward_reason(&self.cluster, mode),
         ) {
             RouteDecision::Local | RouteDecision::ReplicaRead => {
                 self.scheduler.coordinate(batch, task, out, reply_to)
