@@ -269,6 +269,7 @@ impl ScriptEngine {
         }
         let is_out_of_memory;
         if let Err(error) = result {
+            calls.on_failed();
             // A coroutine, or a script that throws it again, puts a position before the error.
             is_out_of_memory = run.abort_reason() == Some(AbortReason::OutOfMemory)
                 || error == NO_MEMORY

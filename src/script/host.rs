@@ -20,6 +20,9 @@ pub trait LuaHost {
     /// `why` is the text of that error.
     fn on_out_of_memory(&mut self, _why: &str) {}
 
+    /// The script has ended with an error that it did not catch.
+    fn on_failed(&mut self) {}
+
     /// The CPU time of the calling thread, for `os.clock`.
     fn cpu_time(&mut self) -> Duration {
         Duration::ZERO

@@ -319,6 +319,22 @@ fn exec(cluster: &Cluster, node: usize, commands: &str) -> Value {
 }
 
 #[test]
+fn script_that_cannot_reach_a_key_is_undone_unless_it_goes_on() {
+    simulate(|| {
+        let cluster = &start(3, EVENTUAL, "");
+        run(cluster, 1, "KV.KEYSPACE CREATE done: LEVEL quorum");
+        run(cluster, 1, "RPUSH queue job");
+        settle();
+        for (call, left) in [("call", 1), ("pcall", 0)] {
+            let script = format!("redis.{call}('SET', 'done:1', redis.call('LPOP', KEYS[1]))");
+            let reply = cluster.client(2).call(&["EVAL", &script, "1", "queue"]).unwrap();
+            assert_eq!(reply.text().contains("undone"), left == 1, "{reply:?}");
+            assert_eq!(run(cluster, 1, "LLEN queue"), Value::Integer(left));
+        }
+    });
+}
+
+#[test]
 fn txn_whose_paths_multiply_their_values_is_undone() {
     simulate(|| {
         let cluster = &start(1, (1, 1, 1), "");

@@ -216,6 +216,8 @@ struct ScriptHost<'h, 'r, 'u> {
     yield_at: Option<Instant>,
     /// Bytes of the messages that wait for the end of the script.
     published_size: usize,
+    /// Why it could not access an undeclared key, which a standalone Redis would allow.
+    key_refusal: Option<&'static str>,
 }
 
 /// A script's keys and arguments.
@@ -343,6 +345,7 @@ impl TxnExecutor<'_, '_> {
             busy: None,
             yield_at: None,
             published_size: 0,
+            key_refusal: None,
         };
         let request = ScriptRequest { keys: &keys, args: parts.args, now, random };
         requests.scripting.with_engine(|engine| run(engine, &request, &mut host));
@@ -437,6 +440,7 @@ impl ScriptHost<'_, '_, '_> {
                 let stored = (!renamed.is_empty()).then(|| renamed.apply(args));
                 let args = stored.as_deref().unwrap_or(args);
                 if let Err(why) = self.txn.lock_undeclared_keys(spec, args) {
+                    self.key_refusal = Some(why);
                     return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
                 self.run_locked(&ResolvedCommand { spec, args, slot: None }, reply);
@@ -579,6 +583,12 @@ impl LuaHost for ScriptHost<'_, '_, '_> {
 
     fn on_out_of_memory(&mut self, why: &str) {
         if self.txn.has_written() {
+            self.txn.cut_short(why);
+        }
+    }
+
+    fn on_failed(&mut self) {
+        if let Some(why) = self.key_refusal.filter(|_| self.txn.has_written()) {
             self.txn.cut_short(why);
         }
     }

@@ -8,8 +8,9 @@ use std::io;
 
 use kvorum_base::limits::PEER_FRAME_SIZE_MAX;
 use kvorum_base::unlikely;
-use kvorum_command::spec::Spec;
 use kvorum_command::spec::error::{EXEC_ABORT_PREFIX, TXN_TOO_LARGE};
+use kvorum_command::spec::flags::Flag;
+use kvorum_command::spec::{ExecKind, Spec};
 use kvorum_coordinator::data_limits::disk_claim;
 use kvorum_resp::reply::Reply;
 use kvorum_script::host::ScriptAccess;
@@ -57,11 +58,17 @@ impl TxnExecutor<'_, '_> {
 
     /// Does so if these commands of a MULTI may not fit.
     #[inline]
-    pub(super) fn prepare_undo<'a>(&mut self, commands: impl Iterator<Item = SpecAndArgs<'a>>) {
+    pub(super) fn prepare_undo<'a>(
+        &mut self,
+        commands: impl Iterator<Item = SpecAndArgs<'a>> + Clone,
+    ) {
         let engine = &self.executor.engine;
         let is_tight = engine.log.as_ref().is_some_and(|log| log.is_tight(self.now));
+        let is_flush =
+            |spec: &Spec| matches!(spec.run, ExecKind::FanOut(_)) && spec.flags.has(Flag::Write);
         if unlikely!(
             is_tight
+                || commands.clone().any(|(spec, _)| is_flush(spec))
                 || exceeds_maxdisk(PEER_FRAME_SIZE_MAX, engine.data_limits().disk)
                 || size_bound(self.txn, commands, SIZE_MAX) >= SIZE_MAX / 2
         ) {
@@ -87,7 +94,7 @@ impl TxnExecutor<'_, '_> {
     /// Fails a command with an error that Redis does not have, so that no script expects it.
     #[cold]
     pub(super) fn fail_and_undo(&mut self, why: &str, out: &mut Reply) {
-        if self.has_written() {
+        if self.has_written() || !self.is_in_script {
             self.cut_short(why);
         }
         out.error(why);
