@@ -266,6 +266,20 @@ fn backup_warns_of_a_member_that_serves_behind_a_cut_link() {
 }
 
 #[test]
+fn backup_warns_if_a_replica_and_a_fallback_are_absent() {
+    simulate(|| {
+        let options = Options::new(5, 3, 1, 2).together().args("--vnodes 4 --layout together");
+        let mut cluster = Cluster::with(options);
+        cluster.await_settled();
+        [1, 4].into_iter().for_each(|node| cluster.kill(node));
+        thread::sleep(Duration::from_secs(10));
+        let (started, _) = back_up_with(&cluster, 2, "");
+        let warnings = started["warnings"].text();
+        assert!(warnings.contains("may be only on n1") && warnings.contains("n4"), "{started:?}");
+    });
+}
+
+#[test]
 fn backup_warns_if_a_refilled_replica_still_waits_for_the_absent_one() {
     simulate(|| {
         let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args("--vnodes 4"));

@@ -63,7 +63,7 @@ impl BackupPlan {
         self.sources.iter().find(|(_, vnodes)| vnodes.contains(&vnode)).map(|(source, _)| *source)
     }
 
-    /// Warns or fails if acknowledged writes of `vnode` may be only on absent replicas.
+    /// Warns or fails if acknowledged writes of `vnode` may be only on absent members.
     fn check_absent_writes(
         &mut self,
         backups: &Backups,
@@ -74,18 +74,28 @@ impl BackupPlan {
         let routes = &backups.cluster.routes;
         let is_absent = |peer: &&MemberIndex| !routes.reachability(**peer).is_quorum_eligible();
         let copies = usize::from(backups.cluster.strictest_at(vnode).w_min());
+        // At `eventual`, any other member may have counted as a fallback replica.
+        let mut fallbacks = Vec::new();
+        if !backups.cluster.strictest_at(vnode).is_strict() {
+            let is_other = |peer: &MemberIndex| {
+                !routes.all_replicas(vnode).contains(peer) && !routes.is_remote(*peer)
+            };
+            fallbacks.extend(backups.cluster.peers().filter(|it| is_other(it) && is_absent(&it)));
+        }
         let may_hide_writes = |group: &[MemberIndex]| {
             let is_no_witness = |peer: &&MemberIndex| {
                 is_absent(peer) || behind.contains(&(vnode, routes.node(**peer)))
             };
             group.iter().any(|peer| is_absent(&peer))
-                && group.iter().filter(is_no_witness).count() >= copies.min(group.len())
+                && group.iter().filter(is_no_witness).count() + fallbacks.len()
+                    >= copies.min(group.len())
         };
         if !routes.quorum_groups(vnode).any(may_hide_writes) {
             return Ok(());
         }
-        let absent = list(&absent_replicas(backups, vnode));
-        let text = format!("the last writes of some keys may be only on {absent}");
+        let mut absent = absent_replicas(backups, vnode);
+        absent.extend(fallbacks.iter().map(|&it| routes.node(it)));
+        let text = format!("the last writes of some keys may be only on {}", list(&absent));
         let has_majority = |group: &[MemberIndex]| {
             group.len() - group.iter().filter(is_absent).count()
                 >= majority(group.len() as u8).into()
