@@ -13,7 +13,8 @@ use kvorum_storage::log::disk::local_disk;
 
 use super::{
     EVENTUAL, FILLERS, QUORUM, VNODES, WITHIN, assert_never_wrong, await_equal, fill_vnodes,
-    random_text, replica_size, run, run_each, settle, slow_down_links, start, try_run,
+    random_text, replica_size, run, run_each, settle, slow_down_links, split_coordinators, start,
+    try_run,
 };
 
 const SEGMENT_HEADER_SIZE: usize = 40;
@@ -600,7 +601,7 @@ fn concurrent_removals_behind_a_cut_link_look_like_no_damage() {
             ("fields", "HDEL KEY a", "HDEL KEY b"),
             ("set", "SREM KEY a", "SREM KEY b"),
         ];
-        let cluster = &start(3, EVENTUAL, "");
+        let cluster = &start(4, EVENTUAL, "");
         run_each(cluster, 1, 0..100, "SET string:# v EX 3000");
         run_each(cluster, 1, 0..100, "SADD set:# a b");
         for name in ["hash", "fields"] {
@@ -608,8 +609,7 @@ fn concurrent_removals_behind_a_cut_link_look_like_no_damage() {
             run_each(cluster, 1, 0..100, &format!("EXPIRE {name}:# 3000"));
         }
         settle();
-        cluster.partition(&[1], &[2]);
-        settle();
+        split_coordinators(cluster);
         for nth in 0..100 {
             for (name, first, second) in pairs {
                 run(cluster, 1, &first.replace("KEY", &format!("{name}:{nth}")));

@@ -362,24 +362,29 @@ fn no_node_calls_a_replaced_function_at_quorum() {
     });
 }
 
-/// Its first write finds the others' backlog still on its way.
+/// Its first write finds the others' backlog still on its way. It was not alone, so it does not yield.
 #[test]
 fn coordinator_that_returns_from_an_outage_edits_no_stale_value() {
     simulate(|| {
         let script = "EVAL redis.call('APPEND',KEYS[1],1) 1 log";
         for (command, is_stalled) in [("APPEND log 1", true), (script, false)] {
-            let cluster = &start(3, EVENTUAL, "");
+            let cluster = &start(4, EVENTUAL, "");
             run(cluster, 1, "SET log 0");
             settle();
             slow_down_links();
             match is_stalled {
-                true => cluster.stall(&[1], &[2, 3]),
-                false => cluster.partition(&[1], &[2, 3]),
+                true => cluster.stall(&[1, 4], &[2, 3]),
+                false => cluster.partition(&[1, 4], &[2, 3]),
             }
             settle();
             run_each(cluster, 2, 0..200, &format!("SET pad:# {}", random_text(50_000)));
             run(cluster, 2, "APPEND log 2");
+            run(cluster, 2, "SET other new");
             cluster.heal();
+            until("n1 counts a peer of the other side", WITHIN, || {
+                let reply = try_run(cluster, 1, "KV.QUORUM R 2 GET other");
+                (reply == Value::bulk("new")).then_some(()).ok_or_else(|| reply.text())
+            });
             until("n1 runs the edit", WITHIN, || match try_run(cluster, 1, command).error_code() {
                 None | Some("UNCERTAIN") => Ok(()),
                 Some(code) => Err(code.to_owned()),
