@@ -49,7 +49,7 @@ const PAUSE_DETECTION_WAIT_MS: u64 = 100;
 /// [cut](kvorum_membership::cut_link).
 const RELINK_WAIT_MS: u64 = 2_000;
 
-/// For this long after a node has given its role up, requests may still be on their way to it.
+/// For this long after a link was cut or has returned, roles move between its ends and a third node.
 const GIVING_WAY_MS: u64 = 1_000;
 
 /// Shutdown phases: running, starting no new requests, announcing the shutdown to peers, and
@@ -169,7 +169,7 @@ pub(crate) struct HandoverState {
     may_be_replaced: AtomicBool,
     /// When this node returned from isolation, while it leaves coordination to its successor.
     displaced_at: Mutex<Option<MonotonicMs>>,
-    /// Until this monotonic time, peers may not know that this node has stepped back or yielded.
+    /// Until this monotonic time, peers may not know that this node has given its role up.
     giving_way_until: AtomicU64,
     /// Monotonic time of the last gossip tick.
     last_gossip_tick: AtomicU64,
@@ -413,13 +413,13 @@ impl Cluster {
         self.handover.awaits_step_back[usize::from(peer)].store(true, Ordering::Release);
     }
 
-    /// Records that this node may leave its vnodes to another coordinator now.
+    /// Records that a link was cut or has returned, so that this node may give its role up now.
     pub(super) fn record_giving_way(&self) {
         let until = self.monotonic_now().0 + GIVING_WAY_MS;
         self.handover.giving_way_until.store(until, Ordering::Release);
     }
 
-    /// Whether it has done so a moment ago.
+    /// Whether that was a moment ago.
     pub(crate) fn has_just_given_way(&self) -> bool {
         self.monotonic_now().0 < self.handover.giving_way_until.load(Ordering::Acquire)
     }
@@ -427,12 +427,8 @@ impl Cluster {
     /// Whether to step back for `peer` now, which is once it is quorum-eligible here. Clears the
     /// request.
     pub(crate) fn take_step_back_request(&self, peer: MemberIndex) -> bool {
-        let is_due = self.routes.reachability(peer).is_quorum_eligible()
-            && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel);
-        if is_due {
-            self.record_giving_way();
-        }
-        is_due
+        self.routes.reachability(peer).is_quorum_eligible()
+            && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel)
     }
 
     /// This node's repair status. It counts as far behind until its handover has begun.

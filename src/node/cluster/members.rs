@@ -391,6 +391,7 @@ impl Cluster {
                 has_cut_link = has_one,
                 "a node with a cut link coordinates only what no other can"
             );
+            self.record_giving_way();
             self.update_local_state(engine);
         }
         has_changed
@@ -508,9 +509,6 @@ impl Cluster {
             || was_far_behind && !entry.is_far_behind
         {
             self.begin_handover(is_current);
-        }
-        if is_far_behind && !was_far_behind {
-            self.record_giving_way();
         }
         let must_yield =
             entry.is_far_behind || engine.is_ignoring_changes() || self.is_awaiting_step_backs();

@@ -68,7 +68,7 @@ pub(crate) struct HandoverQueue {
     is_paused: AtomicBool,
 }
 
-/// Why a peer forwarded a request in this mode. A node that has just given its role up passes on even
+/// Why a peer forwarded a request in this mode. A node that gives way at a cut link passes on even
 /// a request that was forwarded twice, which would otherwise run beside the successor's.
 fn forward_reason(cluster: &Cluster, mode: ForwardMode) -> ForwardReason {
     match mode {
