@@ -186,7 +186,7 @@ fn keys_that_expire_behind_a_slow_wan_leave_no_growing_tombstones() {
             thread::sleep(Duration::from_millis(90));
         };
         under_load(cluster, &[1, 4], write, |cluster| {
-            for _ in 0..env_or("WAN_SECONDS", 400) / 20 {
+            for _ in 0..env_or("WAN_SECONDS", 600) / 20 {
                 thread::sleep(Duration::from_secs(20));
                 let stored = [1, 2, 4, 5].map(|node| number(cluster, node, "memory", "hot_keys"));
 
