@@ -131,8 +131,6 @@ pub enum Effect {
     },
     /// This node's time has stepped, or has been confirmed for the first time.
     TimeChanged(TimeSource),
-    /// This node's time may now be behind by so many milliseconds.
-    TimeDoubtChanged(u64),
     /// This node was paused for so long that others have declared it dead.
     ResumedAfterPause {
         /// The length of the pause.
@@ -539,10 +537,7 @@ impl Gossip {
 
     fn update_time(&mut self, now: MonotonicMs, wall: UnixMs, out: &mut Vec<Effect>) {
         self.last_wall = (now, wall);
-        let others = self.members.len();
-        let source = self.time.update(now, wall, others);
-        out.extend(self.time.update_doubt(now, wall, others).map(Effect::TimeDoubtChanged));
-        out.extend(source.map(Effect::TimeChanged));
+        out.extend(self.time.update(now, wall, self.members.len()).map(Effect::TimeChanged));
     }
 
     fn on_rumour(&mut self, rumour: &Rumour, now: MonotonicMs, out: &mut Vec<Effect>) {

@@ -103,8 +103,6 @@ pub(crate) struct MajorityTime {
     source: Option<TimeSource>,
     /// Whether the time was picked from two clocks that disagree, so that a third decides again.
     is_tie: bool,
-    /// How far the later of those clocks is ahead of the time.
-    doubt_ms: u64,
     /// The latest timestamp in the log at the start.
     log_end: UnixMs,
     peers: BTreeMap<NodeId, PeerClock>,
@@ -240,25 +238,6 @@ impl MajorityTime {
             ),
         };
         (self.source.replace(source) != Some(source)).then_some(source)
-    }
-
-    /// Re-evaluates by how much a third clock may yet move the time forward. Returns that if it has
-    /// changed. A relative TTL counts from there, so that it ends early with neither clock.
-    pub(crate) fn update_doubt(
-        &mut self,
-        now: MonotonicMs,
-        wall: UnixMs,
-        others: usize,
-    ) -> Option<u64> {
-        let doubt_ms = match self.source {
-            Some(TimeSource::Monotonic(time)) if self.is_tie && others >= DECIDING_PEERS => {
-                let latest =
-                    self.peers.values().fold(offset_of(wall, now), |max, it| max.max(it.low));
-                u64::try_from(latest - time).ok().filter(|&ms| ms > AGREEMENT_MS).unwrap_or(0)
-            }
-            _ => 0,
-        };
-        (std::mem::replace(&mut self.doubt_ms, doubt_ms) != doubt_ms).then_some(doubt_ms)
     }
 
     /// The time of a starting node.

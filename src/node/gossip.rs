@@ -15,7 +15,6 @@ use kvorum_membership::peer_state::{PeerStateMachine, Suspicion};
 use kvorum_peer::format::FORMAT_WITH_USAGE;
 use kvorum_ring::topology::Epoch;
 use kvorum_runtime::host::is_free_of_faults;
-use kvorum_runtime::node_time;
 use kvorum_runtime::time::{Instant, Ticker};
 use kvorum_runtime::{debug, info, warn};
 
@@ -275,7 +274,6 @@ impl Node {
                 self.engine.store.detect_future_dots(clock::now());
                 self.pubsub.expired_events.withdraw_above(horizon);
             }
-            Effect::TimeDoubtChanged(ms) => node_time::set_doubt_ms(ms),
             Effect::ResumedAfterPause { ms } => self.on_process_pause(ms),
         }
     }

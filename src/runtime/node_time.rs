@@ -15,11 +15,9 @@ pub(crate) struct NodeTime {
     origin: OnceLock<Instant>,
     /// The time at `origin`, in microseconds since 1970. 0 stands for the wall clock.
     origin_us: AtomicU64,
-    doubt_ms: AtomicU64,
 }
 
-static OF_PROCESS: NodeTime =
-    NodeTime { origin: OnceLock::new(), origin_us: AtomicU64::new(0), doubt_ms: AtomicU64::new(0) };
+static OF_PROCESS: NodeTime = NodeTime { origin: OnceLock::new(), origin_us: AtomicU64::new(0) };
 
 impl NodeTime {
     #[inline]
@@ -63,15 +61,4 @@ pub fn set(time: Duration, at: Instant) {
 /// Makes the node's time follow the wall clock, as it does at first.
 pub fn follow_wall_clock() {
     with_own(|own| own.origin_us.store(0, Ordering::Release));
-}
-
-/// By how much the node's time may be behind, because only two clocks are known and they disagree.
-#[inline]
-pub fn doubt_ms() -> u64 {
-    with_own(|own| own.doubt_ms.load(Ordering::Relaxed))
-}
-
-/// Sets [`doubt_ms`].
-pub fn set_doubt_ms(ms: u64) {
-    with_own(|own| own.doubt_ms.store(ms, Ordering::Relaxed));
 }

@@ -34,10 +34,10 @@ impl TimeUnit {
         matches!(self, TimeUnit::Seconds | TimeUnit::Milliseconds)
     }
 
-    /// Converts `amount` to Unix milliseconds, which are not positive if it is not. `None` on overflow.
-    pub(crate) fn to_unix_ms(self, amount: i64, ttl_start: UnixMs) -> Option<i64> {
+    /// Converts `amount` to Unix milliseconds, which may be negative. `None` on overflow.
+    pub(crate) fn to_unix_ms(self, amount: i64, now: UnixMs) -> Option<i64> {
         let factor = if matches!(self, TimeUnit::Seconds | TimeUnit::SecondsAt) { 1000 } else { 1 };
-        let base = if self.is_relative() && amount > 0 { ttl_start.0 as i64 } else { 0 };
+        let base = if self.is_relative() { now.0 as i64 } else { 0 };
         amount.checked_mul(factor)?.checked_add(base)
     }
 
@@ -45,11 +45,11 @@ impl TimeUnit {
     pub(crate) fn parse_expiry<'a>(
         self,
         amount: &[u8],
-        ttl_start: UnixMs,
+        now: UnixMs,
         command: &'static str,
     ) -> Result<UnixMs, CommandError<'a>> {
         let amount = parse_i64(amount)?;
-        let expiry_ms = if amount > 0 { self.to_unix_ms(amount, ttl_start) } else { None };
+        let expiry_ms = if amount > 0 { self.to_unix_ms(amount, now) } else { None };
         expiry_ms.map(|ms| UnixMs(ms as u64)).ok_or(CommandError::ExpireTime(command))
     }
 }

@@ -68,7 +68,7 @@ impl<'c, 'a> FieldOptions<'c, 'a> {
     fn parse(
         mut words: &'c [&'a [u8]],
         syntax: &FieldSyntax,
-        ttl_start: UnixMs,
+        now: UnixMs,
     ) -> Result<FieldOptions<'c, 'a>, CommandError<'a>> {
         let mut options = FieldOptions::default();
         while let [word, rest @ ..] = words {
@@ -77,7 +77,7 @@ impl<'c, 'a> FieldOptions<'c, 'a> {
             if is_keyword(word, "FIELDS") {
                 words = options.parse_field_list(rest, syntax)?;
             } else if unit.is_some() || is_keyword(word, syntax.ttl_flag.0) {
-                words = options.parse_ttl(unit, rest, syntax, ttl_start)?;
+                words = options.parse_ttl(unit, rest, syntax, now)?;
             } else if syntax.has_conditions && (is_keyword(word, "FXX") || is_keyword(word, "FNX"))
             {
                 if options.must_exist.replace(is_keyword(word, "FXX")).is_some() {
@@ -125,7 +125,7 @@ impl<'c, 'a> FieldOptions<'c, 'a> {
         unit: Option<TimeUnit>,
         words: &'c [&'a [u8]],
         syntax: &FieldSyntax,
-        ttl_start: UnixMs,
+        now: UnixMs,
     ) -> Result<&'c [&'a [u8]], CommandError<'a>> {
         if self.ttl.is_some() {
             return Err(CommandError::Custom(syntax.ttl_conflict));
@@ -137,7 +137,7 @@ impl<'c, 'a> FieldOptions<'c, 'a> {
         let [amount, rest @ ..] = words else {
             return Err(CommandError::Custom("ERR missing expire time"));
         };
-        self.ttl = Some(Expire::At(parse_expiry(amount, unit, ttl_start, syntax.command)?));
+        self.ttl = Some(Expire::At(parse_expiry(amount, unit, now, syntax.command)?));
         self.is_ttl_absolute = !unit.is_relative();
         Ok(rest)
     }
@@ -158,7 +158,7 @@ pub(super) fn hsetex_reads_old_value(args: &[&[u8]]) -> bool {
 pub(crate) fn hsetex(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let key = call.args[1];
-        let options = FieldOptions::parse(&call.args[2..], &HSETEX, call.ttl_start)?;
+        let options = FieldOptions::parse(&call.args[2..], &HSETEX, call.now)?;
         let view = call.views.view(key);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
         let names = || options.fields.iter().copied().step_by(2);
@@ -205,7 +205,7 @@ pub(crate) fn hgetex(call: &mut CommandContext<'_, '_>) {
         let key = call.args[1];
         let view = call.views.view(key);
         let fields = elements(view.as_ref(), ValueKind::Hash)?;
-        let options = FieldOptions::parse(&call.args[2..], &HGETEX, call.ttl_start)?;
+        let options = FieldOptions::parse(&call.args[2..], &HGETEX, call.now)?;
         let names = options.fields;
         let (expire_at, events) = match options.ttl.unwrap_or(Expire::Keep) {
             Expire::At(expiry) if expiry <= call.now => {

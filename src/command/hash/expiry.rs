@@ -99,14 +99,14 @@ pub(super) fn parse_fields<'c, 'a>(
 pub(super) fn parse_expiry<'a>(
     amount: &[u8],
     unit: TimeUnit,
-    ttl_start: UnixMs,
+    now: UnixMs,
     command: &'static str,
 ) -> Result<UnixMs, CommandError<'a>> {
     let amount = parse_i64(amount)?;
     if amount < 0 {
         return Err(CommandError::NegativeFieldTtl);
     }
-    let expiry = unit.to_unix_ms(amount, ttl_start).filter(|&expiry| expiry <= EXPIRY_MAX_MS);
+    let expiry = unit.to_unix_ms(amount, now).filter(|&expiry| expiry <= EXPIRY_MAX_MS);
     expiry.map(|expiry| UnixMs(expiry as u64)).ok_or(CommandError::ExpireTime(command))
 }
 
@@ -163,7 +163,7 @@ fn expire(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'static s
     reply_or_error(call, |call| {
         check_type(call)?;
         let now = call.now;
-        let expiry = parse_expiry(call.args[2], unit, call.ttl_start, command)?;
+        let expiry = parse_expiry(call.args[2], unit, now, command)?;
         let (condition, words) = FieldExpireCondition::parse_leading(&call.args[3..]);
         let names = parse_fields(words, CommandError::ExpireNumFields)?;
         let events = if expiry <= now { HDEL } else { HEXPIRE };

@@ -424,7 +424,7 @@ pub fn restore(call: &mut CommandContext<'_, '_>) {
         let value = decode_payload(call.args[3])?;
         let unit = if options.absolute { TimeUnit::MillisecondsAt } else { TimeUnit::Milliseconds };
         let expiry_ms =
-            || unit.to_unix_ms(ttl, call.ttl_start).ok_or(CommandError::ExpireTime("restore"));
+            || unit.to_unix_ms(ttl, call.now).ok_or(CommandError::ExpireTime("restore"));
         let expire_at = if ttl == 0 { None } else { Some(UnixMs(expiry_ms()? as u64)) };
         let change = value.into_mutation(expire_at, call.now);
         if exists || change != Mutation::Delete {

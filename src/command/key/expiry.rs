@@ -62,7 +62,7 @@ fn set_expiry(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'stat
         let conditions = ExpireConditions::parse(&call.args[3..])?;
         let amount = parse_i64(call.args[2])?;
         let expiry_ms =
-            unit.to_unix_ms(amount, call.ttl_start).ok_or(CommandError::ExpireTime(command))?;
+            unit.to_unix_ms(amount, call.now).ok_or(CommandError::ExpireTime(command))?;
         let view = call.views.view(key);
         let Some(view) = view.filter(|view| conditions.allows(view.expire_at, expiry_ms)) else {
             call.reply.integer(0);

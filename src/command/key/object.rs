@@ -218,7 +218,6 @@ mod tests {
         handler(&mut CommandContext {
             args,
             now,
-            ttl_start: now,
             random,
             is_in_script: false,
             views: seen,

@@ -120,7 +120,7 @@ pub fn set(call: &mut CommandContext<'_, '_>) {
         check_level(call)?;
         let (key, value) = (call.args[1], call.args[2]);
         let options = Options::parse(&call.args[3..], OptionsDialect::KvSet)?;
-        let expire = options.expire(call.ttl_start, "kv.set")?;
+        let expire = options.expire(call.now, "kv.set")?;
         let context = match options.context {
             Some(token) => call.views.token_signer().verify(key, token)?,
             None => CausalContext::new(),

@@ -33,8 +33,6 @@ pub struct CommandContext<'a, 'r> {
     pub args: &'a [&'a [u8]],
     /// The time of the call, against which expiry is checked.
     pub now: UnixMs,
-    /// A relative TTL counts from this time. It is later than `now` while that is in doubt.
-    pub ttl_start: UnixMs,
     /// A random number for this call.
     pub random: u64,
     /// Whether a script has called the command. The path for [one key](Spec::has_one_key) does

@@ -128,11 +128,11 @@ impl<'a> Options<'a> {
     /// The effect on the key's TTL. `command` is named in errors.
     pub(super) fn expire<'b>(
         &self,
-        ttl_start: UnixMs,
+        now: UnixMs,
         command: &'static str,
     ) -> Result<Expire, CommandError<'b>> {
         Ok(match self.expire {
-            Some((unit, amount)) => Expire::At(unit.parse_expiry(amount, ttl_start, command)?),
+            Some((unit, amount)) => Expire::At(unit.parse_expiry(amount, now, command)?),
             None if self.keep_ttl => Expire::Keep,
             None => Expire::Clear,
         })
@@ -192,7 +192,7 @@ pub fn set(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[2]);
         let options = Options::parse(&call.args[3..], OptionsDialect::Set)?;
-        let expire = options.expire(call.ttl_start, "set")?;
+        let expire = options.expire(call.now, "set")?;
         if !(options.has_condition() || options.get) {
             // The hot path does not read the key.
             call.reply.ok();
@@ -242,7 +242,7 @@ pub(crate) fn psetex(call: &mut CommandContext<'_, '_>) {
 
 fn set_with_ttl(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'static str) {
     reply_or_error(call, |call| {
-        let at = unit.parse_expiry(call.args[2], call.ttl_start, command)?;
+        let at = unit.parse_expiry(call.args[2], call.now, command)?;
         call.mutations.push((call.args[1], put(call.args[3], Expire::At(at)), SET_EXPIRE));
         call.reply.ok();
         Ok(())
@@ -285,7 +285,7 @@ pub(crate) fn getex(call: &mut CommandContext<'_, '_>) {
         let string = view.string()?;
         let change = match options.expire {
             Some((unit, amount)) => {
-                let at = unit.parse_expiry(amount, call.ttl_start, "getex")?;
+                let at = unit.parse_expiry(amount, call.now, "getex")?;
                 let is_future = at > call.now;
                 Some(if is_future {
                     (Mutation::Expire(Some(at)), EXPIRE)
@@ -348,7 +348,7 @@ pub(crate) fn msetex(call: &mut CommandContext<'_, '_>) {
             .split_at_checked(2 * count as usize)
             .ok_or(CommandError::Custom("ERR wrong number of key-value pairs"))?;
         let options = Options::parse(words, OptionsDialect::MSetEx)?;
-        let expire = options.expire(call.ttl_start, "msetex")?;
+        let expire = options.expire(call.now, "msetex")?;
         let pairs = pairs.as_chunks::<2>().0.iter();
         let is_blocked = options.has_condition()
             && pairs.clone().any(|pair| options.blocks_write(call.views.view(pair[0]).is_some()));

@@ -153,7 +153,6 @@ pub(super) fn call_handler<'a>(
     handler(&mut CommandContext {
         args,
         now,
-        ttl_start: now,
         random,
         is_in_script: false,
         views,

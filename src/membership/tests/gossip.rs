@@ -198,7 +198,7 @@ impl Simulation {
                     self.nodes[at].changes.push((now, node, state));
                 }
                 Effect::ClockSkew { is_skewed } => self.nodes[at].clock_skewed = is_skewed,
-                Effect::TimeChanged(_) | Effect::TimeDoubtChanged(_) => {}
+                Effect::TimeChanged(_) => {}
                 Effect::ResumedAfterPause { ms } => self.nodes[at].paused_ms += ms,
             }
         }

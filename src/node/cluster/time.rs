@@ -29,7 +29,6 @@ impl TimeState {
     /// The state at the start, which may follow an internal restart.
     pub(super) fn new() -> TimeState {
         node_time::follow_wall_clock();
-        node_time::set_doubt_ms(0);
         TimeState { is_confirmed: watch::Sender::new(false) }
     }
 

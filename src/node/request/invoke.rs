@@ -16,7 +16,6 @@ use kvorum_command::spec::event::{KeyEvents, KeyMutation};
 use kvorum_command::spec::fast_path::{FastPath, reply_string};
 use kvorum_command::spec::{CommandContext, ExecKind, Spec};
 use kvorum_resp::reply::Reply;
-use kvorum_runtime::node_time;
 use kvorum_storage::store::vnode_read::VnodeRead;
 use kvorum_value::view::{KeyReader, KeyView};
 
@@ -57,7 +56,6 @@ impl<'a> Invocation<'a> {
                 handler(&mut CommandContext {
                     args,
                     now,
-                    ttl_start: UnixMs(now.0 + node_time::doubt_ms()),
                     random,
                     is_in_script,
                     views,

@@ -210,33 +210,6 @@ fn node_that_starts_behind_takes_the_time_of_its_only_peer() {
     });
 }
 
-/// The logs do not show which of the two clocks is wrong.
-#[test]
-fn ttls_of_two_starting_nodes_outlast_the_verdict_of_the_third_clock() {
-    simulate(|| {
-        for offset_s in [-40, 40] {
-            let cluster = &mut start_with_session(EVENTUAL);
-            assert!(ALL.into_iter().all(|node| cluster.terminate(node).success()));
-            thread::sleep(Duration::from_secs(60));
-            cluster.set_clock_offset_s(1, offset_s);
-            [1, 2].into_iter().for_each(|node| cluster.launch(node));
-            for write in [
-                "SET lease mine EX 30",
-                "HSETEX hash EX 30 FIELDS 1 f v",
-                "SET job 1",
-                "EXPIRE job 0",
-            ] {
-                run(cluster, 2, write);
-            }
-            assert_eq!(run(cluster, 2, "EXISTS job"), Value::Integer(0));
-            cluster.restart(3);
-            settle();
-            assert_eq!(run(cluster, 2, "EXISTS lease hash"), Value::Integer(2), "{offset_s}");
-            assert_unharmed(cluster);
-        }
-    });
-}
-
 #[test]
 fn node_that_starts_alone_with_a_wrong_clock_promises_nothing() {
     simulate(|| {

@@ -74,7 +74,6 @@ impl Observed {
         run(&mut CommandContext {
             args,
             now,
-            ttl_start: now,
             random: 0,
             is_in_script: false,
             views: keys,
